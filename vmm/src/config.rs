@@ -227,11 +227,8 @@ impl TryFrom<&GuestSpec> for GuestConfig {
             .map_err(ConfigError::Cmdline)?;
         let devices = spec.devices()?;
         check_backends(spec)?;
-        let disks = spec
-            .disks
-            .iter()
-            .filter(|one| devices.disk_or_nic(&one.id).is_some());
-        let disks = disks.map(disk).collect();
+        let is_seen = |one: &&spec::DiskSpec| devices.disk_or_nic(&one.id).is_some();
+        let disks = spec.disks.iter().filter(is_seen).map(disk).collect();
         Ok(Self {
             vcpus: spec.vcpus,
             memory_bytes: spec.memory.size_bytes,
@@ -276,11 +273,9 @@ fn check_memory(bytes: u64, huge_pages: HugePages) -> Result<(), ConfigError> {
 fn check_hardware(spec: &GuestSpec) -> Result<(), ConfigError> {
     let RamSize { boot, added, .. } = RamSize::of(spec);
     let is_reserved = spec.memory.huge_pages == spec::HugePages::Huge2M;
-    let problem = if spec
-        .hardware
-        .headroom
-        .is_some_and(|headroom| !(spec.vcpus..=MAX_VCPUS).contains(&headroom.max_vcpus))
-    {
+    let headroom = spec.hardware.headroom;
+    let max_vcpus = headroom.map(|headroom| headroom.max_vcpus);
+    let problem = if max_vcpus.is_some_and(|most| !(spec.vcpus..=MAX_VCPUS).contains(&most)) {
         "the maximum number of vCPUs must be between the current number and 64"
     } else if added > MAX_BYTES
         || !added.is_multiple_of(MEMORY_SECTION_BYTES)
@@ -315,12 +310,8 @@ fn check_firmware(spec: &GuestSpec) -> Result<(), ConfigError> {
 fn check_backends(spec: &GuestSpec) -> Result<(), ConfigError> {
     let mut ids = HashSet::new();
     let mut resources = HashSet::new();
-    let devices = spec
-        .disks
-        .iter()
-        .map(|d| (&d.id, &d.path))
-        .chain(spec.nets.iter().map(|n| (&n.id, &n.tap)));
-    for (id, resource) in devices {
+    let disks = spec.disks.iter().map(|d| (&d.id, &d.path));
+    for (id, resource) in disks.chain(spec.nets.iter().map(|n| (&n.id, &n.tap))) {
         if id.is_empty() || id.len() > ID_BYTES || !id.bytes().all(|b| b.is_ascii_graphic()) {
             return Err(ConfigError::Id { id: id.clone() });
         }
@@ -456,36 +447,18 @@ mod tests {
         assert!(refused(|s| s.nets[0].mac = Some([1, 0, 0, 0, 0, 0])).contains("unicast"));
         let firmware = |s: &mut GuestSpec| s.boot.kernel = Kernel::Firmware("f".into());
         assert!(refused(firmware).contains("at least 128"));
-        assert!(
-            refused(|s| {
-                firmware(s);
-                s.boot.cmdline = Some("quiet".into());
-            })
-            .contains("kernel command line")
-        );
-        let many = |s: &mut GuestSpec| {
-            s.disks = (0..31)
-                .map(|n| DiskSpec {
-                    id: format!("d{n}"),
-                    path: format!("/{n}"),
-                    ..s.disks[0].clone()
-                })
-                .collect();
+        let with_cmdline = |s: &mut GuestSpec| {
+            firmware(s);
+            s.boot.cmdline = Some("quiet".into());
         };
+        assert!(refused(with_cmdline).contains("kernel command line"));
+        let numbered = |n| DiskSpec::new(format!("d{n}"), format!("/{n}"));
+        let many = |s: &mut GuestSpec| s.disks = (0..31).map(numbered).collect();
         assert!(refused(many).contains("PCI slots"));
     }
 
     #[test]
     fn two_devices_never_share_a_file_or_a_tap() {
-        assert!(
-            refused(|s| {
-                let twin = DiskSpec {
-                    id: "other".into(),
-                    ..s.disks[0].clone()
-                };
-                s.disks.push(twin);
-            })
-            .contains("/d")
-        );
+        assert!(refused(|s| s.disks.push(DiskSpec::new("other", "/d"))).contains("/d"));
     }
 }

@@ -23,7 +23,14 @@ pub mod secure_boot;
 mod testing;
 pub mod vcpu;
 
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
 pub use devices::tpm;
 pub use godwit_cpuid as cpu;
 pub use godwit_emulator as software;
 use godwit_vcpu_interface::{bus, fence, interrupt};
+
+/// Locks `mutex`, also after a thread has panicked while it held it.
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

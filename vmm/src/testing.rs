@@ -1,14 +1,18 @@
 //! What the tests of devices and loaders share: access to guest memory and buses, and recorders of their outputs.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex};
 
+use godwit_proto::device::{Connection, Device, DeviceKind};
 use vm_memory::{ByteValued, Bytes, GuestAddress};
 
 use crate::bus::Bus;
 use crate::devices::terminal::Sink;
 use crate::interrupt::{InterruptError, IrqLine, LevelLine};
 use crate::memory::GuestMemory;
+use crate::memory::iovec::Segment;
+use crate::vcpu::Outside;
 
 /// Accesses to guest memory that must succeed.
 pub(crate) trait TestMemory {
@@ -38,6 +42,44 @@ pub(crate) fn read<const N: usize>(bus: &Bus, address: u64) -> [u8; N] {
     let mut data = [0; N];
     bus.read(address, &mut data);
     data
+}
+
+pub(crate) fn segment(address: u64, len: u32) -> Segment {
+    let address = GuestAddress(address);
+    Segment { address, len }
+}
+
+/// The surroundings of a vCPU that has only these ports.
+pub(crate) fn outside(pio: Bus, yield_requested: Arc<AtomicBool>) -> Arc<Outside> {
+    Arc::new(Outside {
+        pio,
+        mmio: Bus::new(),
+        fence: Arc::default(),
+        yield_requested,
+    })
+}
+
+/// A NIC for which the guest is to find this interface name.
+pub(crate) fn named_nic(slot: u8, name: &str) -> Device {
+    Device {
+        slot,
+        kind: DeviceKind::Nic,
+        id: name.into(),
+        connection: Connection {
+            name: name.parse().ok(),
+            ..Connection::default()
+        },
+    }
+}
+
+/// Sends a message for each interrupt.
+pub(crate) struct TestEdges(pub(crate) Sender<()>);
+
+impl IrqLine for TestEdges {
+    fn trigger(&self) -> Result<(), InterruptError> {
+        let _ = self.0.send(());
+        Ok(())
+    }
 }
 
 /// Counts interrupts.

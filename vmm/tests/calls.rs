@@ -20,7 +20,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use godwit_proto::guest::{DiskSpec, GuestSpec};
-use godwit_vmm::guest::{Attachments, Guest, GuestEvent};
+use godwit_vmm::guest::{Guest, GuestEvent};
 use godwit_vmm::jail::calls::{Part, confine_process, confine_thread, make_ring};
 use godwit_vmm::processor::{Hypervisor, Processor, ProcessorChoice};
 use io_uring::IoUring;
@@ -28,7 +28,7 @@ use rustix::mount::UnmountFlags;
 use rustix::net::{AddressFamily, SocketType};
 use rustix::system::uname;
 use rustix::thread::move_into_link_name_space;
-use support::{PATIENCE, Running, spec};
+use support::{PATIENCE, Running, on, spec};
 
 /// The environment variable with the number of the trial that a process is for.
 const TRIAL: &str = "GODWIT_TEST_TRIAL";
@@ -108,11 +108,7 @@ fn live() {
     }
     for lazy in [false, true] {
         guest.guest.pause().unwrap();
-        let dir = place.path().join(format!("lazy-{lazy}"));
-        guest.guest.snapshot(&dir).unwrap();
-        drop(guest);
-        guest = Running::restore(&dir, lazy);
-        guest.guest.resume().unwrap();
+        guest = guest.through_snapshot(&place.path().join(format!("lazy-{lazy}")), lazy);
         assert_eq!(guest.report("blk ", "errors"), 0);
     }
     drop(guest);
@@ -167,24 +163,14 @@ fn tcp_can_be_allowed() {
 fn look_around() {
     assert_absent(Command::new("true").spawn());
     assert_absent(TcpListener::bind("127.0.0.1:0"));
-    assert_absent(rustix::net::socket(
-        AddressFamily::NETLINK,
-        SocketType::RAW,
-        None,
-    ));
-    assert_absent(rustix::net::socket(
-        AddressFamily::INET,
-        SocketType::RAW,
-        None,
-    ));
+    for family in [AddressFamily::NETLINK, AddressFamily::INET] {
+        assert_absent(rustix::net::socket(family, SocketType::RAW, None));
+    }
     assert_absent(IoUring::new(4));
     make_ring(4).unwrap();
     UdpSocket::bind("127.0.0.1:0").unwrap();
     UnixStream::pair().unwrap();
-    let software = Attachments {
-        processor: ProcessorChoice::Software,
-        ..Attachments::default()
-    };
+    let software = on(ProcessorChoice::Software);
     let error = Guest::build(&spec(""), software).err().unwrap();
     assert!(format!("{error:?}").contains("executable"), "{error:?}");
 }

@@ -9,7 +9,7 @@
 //! The guest can eject only what the host has asked for. What it has ejected stays part of the machine, hidden, until the
 //! host removes it. So the machine's parts change only when the host says so, and never during a migration.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use godwit_proto::state::hot_plug::HotPlugState;
 
@@ -17,6 +17,7 @@ use super::pci::PciRoot;
 use super::tick_request::TickRequest;
 use crate::bus::BusDevice;
 use crate::interrupt::IrqLine;
+use crate::locked;
 
 pub(crate) const BANKS: u8 = 3;
 pub(crate) const BANK_BYTES: u8 = 16;
@@ -80,13 +81,9 @@ impl HotPlugController {
         })
     }
 
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Announces a new item, or takes back the request to remove one. The guest may have let go of it already.
     pub(crate) fn insert(&self, item: Item) {
-        let mut inner = self.lock();
+        let mut inner = locked(&self.inner);
         match item {
             Item::Slot(slot) => self.pci.set_hidden(slot, false),
             Item::Vcpu(index) => inner.vcpus = inner.vcpus.max(index + 1),
@@ -100,7 +97,7 @@ impl HotPlugController {
 
     /// Asks the guest to eject an item.
     pub(crate) fn request_removal(&self, item: Item) {
-        let mut inner = self.lock();
+        let mut inner = locked(&self.inner);
         inner.state.requested |= item.bit();
         inner.state.removing |= item.bit() & !inner.state.ejected;
         drop(inner);
@@ -109,19 +106,19 @@ impl HotPlugController {
     }
 
     pub(crate) fn cancel_removal(&self, item: Item) {
-        let is_requested = self.lock().state.requested & item.bit() != 0;
+        let is_requested = locked(&self.inner).state.requested & item.bit() != 0;
         if is_requested {
             self.insert(item);
         }
     }
 
     pub(crate) fn is_ejected(&self, item: Item) -> bool {
-        self.lock().state.ejected & item.bit() != 0
+        locked(&self.inner).state.ejected & item.bit() != 0
     }
 
     /// Forgets an item that has left the machine. A vCPU must be the last one.
     pub(crate) fn remove(&self, item: Item) {
-        let mut inner = self.lock();
+        let mut inner = locked(&self.inner);
         forget(&mut inner.state, item.bit());
         if let Item::Vcpu(index) = item {
             inner.vcpus = index;
@@ -130,7 +127,7 @@ impl HotPlugController {
 
     /// A bit for each vCPU that the guest can use.
     pub(crate) fn present_vcpus(&self) -> u64 {
-        let inner = self.lock();
+        let inner = locked(&self.inner);
         ((self.existing(&inner) & !inner.state.ejected) >> 32) as u64
     }
 
@@ -139,7 +136,7 @@ impl HotPlugController {
     }
 
     pub(crate) fn has_unread_events(&self) -> bool {
-        let state = self.lock().state;
+        let state = locked(&self.inner).state;
         state.inserted | state.removing != 0
     }
 
@@ -154,7 +151,7 @@ impl HotPlugController {
 
     /// A guest that starts again uses nothing yet, so all requests are met. The bus must have been reset.
     pub(crate) fn reset(&self) {
-        let state = &mut self.lock().state;
+        let state = &mut locked(&self.inner).state;
         *state = HotPlugState {
             requested: state.requested,
             ejected: state.requested,
@@ -164,12 +161,12 @@ impl HotPlugController {
     }
 
     pub(crate) fn save(&self) -> HotPlugState {
-        self.lock().state
+        locked(&self.inner).state
     }
 
     /// Restores a saved state, which is untrusted. Bits of items that do not exist are dropped.
     pub(crate) fn restore(&self, saved: &HotPlugState) {
-        let mut inner = self.lock();
+        let mut inner = locked(&self.inner);
         let removable = self.existing(&inner) & !Item::Slot(0).bit() & !Item::Vcpu(0).bit();
         let requested = saved.requested & removable;
         inner.state = HotPlugState {
@@ -186,10 +183,10 @@ impl HotPlugController {
     }
 
     fn eject(&self, mask: u128) {
-        let mask = mask & self.lock().state.requested;
+        let mask = mask & locked(&self.inner).state.requested;
         // Without the lock, because a disk first completes its requests.
         slots(mask).for_each(|slot| self.pci.eject(slot));
-        let mut inner = self.lock();
+        let mut inner = locked(&self.inner);
         let canceled = mask & !inner.state.requested;
         inner.state.ejected |= mask & !canceled;
         inner.state.inserted |= canceled;
@@ -224,7 +221,7 @@ impl BusDevice for HotPlugController {
         let take = |events: &mut u128| {
             std::mem::replace(events, *events & !(u128::from(u32::MAX) << shift))
         };
-        let mut inner = self.lock();
+        let mut inner = locked(&self.inner);
         let mask = match register {
             PRESENT => self.existing(&inner) & !inner.state.ejected,
             INSERTED => take(&mut inner.state.inserted),

@@ -3,13 +3,14 @@
 //! The watchdog counts only time in which the guest runs at full speed, so that no pause or migration makes it fire.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use godwit_proto::state::power::WatchdogState;
 
 use super::tick_request::TickRequest;
 use crate::bus::BusDevice;
+use crate::locked;
 
 /// The 32-bit registers: 1 while it runs; the timeout in seconds; the seconds left, renewed by any write; 1 if it caused the
 /// last reset, cleared by any write.
@@ -57,13 +58,9 @@ impl Watchdog {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, WatchdogState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Lets `time` pass. Returns whether the machine must be reset.
     pub(crate) fn tick(&self, time: Duration) -> bool {
-        let mut state = self.lock();
+        let mut state = locked(&self.state);
         if !state.is_running {
             return false;
         }
@@ -77,11 +74,11 @@ impl Watchdog {
     }
 
     pub(crate) fn is_running(&self) -> bool {
-        self.lock().is_running
+        locked(&self.state).is_running
     }
 
     pub(crate) fn reset(&self) {
-        let mut state = self.lock();
+        let mut state = locked(&self.state);
         *state = WatchdogState {
             has_fired: state.has_fired,
             ..WatchdogState::default()
@@ -89,12 +86,12 @@ impl Watchdog {
     }
 
     pub(crate) fn save(&self) -> WatchdogState {
-        *self.lock()
+        *locked(&self.state)
     }
 
     /// Restores a saved state, which is untrusted; every value is possible.
     pub(crate) fn restore(&self, state: &WatchdogState) {
-        *self.lock() = *state;
+        *locked(&self.state) = *state;
         if state.is_running {
             self.ticks.raise();
         }
@@ -110,7 +107,7 @@ fn timeout_s(state: &WatchdogState) -> u32 {
 
 impl BusDevice for Watchdog {
     fn read(&self, offset: u64, data: &mut [u8]) {
-        let state = self.lock();
+        let state = locked(&self.state);
         let value = match offset as u16 {
             RUNNING => state.is_running.into(),
             TIMEOUT => timeout_s(&state),
@@ -129,7 +126,7 @@ impl BusDevice for Watchdog {
         let Ok(value) = data.try_into().map(u32::from_le_bytes) else {
             return;
         };
-        let mut state = self.lock();
+        let mut state = locked(&self.state);
         match offset as u16 {
             RUNNING => {
                 state.is_running = value & 1 == 1;
@@ -156,9 +153,8 @@ impl BusDevice for PanicPort {
     }
 
     fn write(&self, _offset: u64, data: &[u8]) {
-        if data
-            .first()
-            .is_some_and(|events| events & PANIC_EVENTS != 0)
+        if let [events, ..] = data
+            && events & PANIC_EVENTS != 0
         {
             self.panics.0.fetch_add(1, Ordering::Relaxed);
         }

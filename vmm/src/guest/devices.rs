@@ -109,10 +109,8 @@ impl Builder<'_> {
         if self.config.pc.is_pc() {
             socket.pin = self.interrupts.intx.pin(listed.slot);
         }
-        if let Some(nic) = Topology::of(std::slice::from_ref(listed))
-            .relocated()
-            .next()
-        {
+        let topology = Topology::of(std::slice::from_ref(listed));
+        if let Some(nic) = topology.relocated().next() {
             socket.bar = nic.window().start;
         }
         socket
@@ -124,24 +122,19 @@ impl Builder<'_> {
         handles: &mut Handles,
     ) -> Result<Option<Arc<dyn PciFunction>>, GuestError> {
         let failed = GuestError::device;
+        let (memory, messages) = (self.ram.memory().clone(), &*self.interrupts.messages);
         let device: Box<dyn VirtioDevice> = match listed.kind {
             DeviceKind::Cdrom if listed.connection.bus == DiskBus::Sata => {
                 let disk = self.disk(&listed.id, handles)?;
-                let drive = AhciCdrom::new(self.socket(listed), disk, self.ram.memory().clone());
+                let drive = AhciCdrom::new(self.socket(listed), disk, memory);
                 return Ok(Some(drive.map_err(failed("SATA controller"))?));
             }
             DeviceKind::Disk => {
                 let disk = self.disk(&listed.id, handles)?;
                 match listed.connection.bus {
                     DiskBus::Nvme => {
-                        let (memory, messages) =
-                            (self.ram.memory().clone(), &*self.interrupts.messages);
-                        return Ok(Some(Nvme::new(
-                            self.socket(listed),
-                            disk,
-                            memory,
-                            messages,
-                        )?));
+                        let controller = Nvme::new(self.socket(listed), disk, memory, messages)?;
+                        return Ok(Some(controller));
                     }
                     DiskBus::Scsi => Box::new(ScsiDisk::new(disk)),
                     _ => Box::new(disk),
@@ -181,29 +174,14 @@ impl Builder<'_> {
                 Box::new(memory)
             }
         };
-        let Interrupts {
-            messages,
-            doorbells,
-            ..
-        } = self.interrupts;
-        let function = VirtioPciDevice::new(
-            self.socket(listed),
-            device,
-            self.ram.memory().clone(),
-            &**messages,
-            doorbells.clone(),
-        )?;
+        let (socket, doorbells) = (self.socket(listed), self.interrupts.doorbells.clone());
+        let function = VirtioPciDevice::new(socket, device, memory, messages, doorbells)?;
         Ok(Some(function))
     }
 
     fn disk(&self, id: &str, handles: &mut Handles) -> Result<Block, DiskError> {
-        let disk = self
-            .config
-            .disks
-            .iter()
-            .find(|disk| disk.id == id)
-            .expect("each listed disk has a backend");
-        let mut block = self.open_disk(disk)?;
+        let disk = self.config.disks.iter().find(|disk| disk.id == id);
+        let mut block = self.open_disk(disk.expect("each listed disk has a backend"))?;
         block.fence_by(self.fence.clone());
         block.limit_by(&self.limiters.disk);
         handles.disks.push(DiskHandle {
@@ -216,15 +194,10 @@ impl Builder<'_> {
     }
 
     fn nic(&mut self, id: &str, handles: &mut Handles) -> Result<Net, GuestError> {
-        let net = self
-            .config
-            .nets
-            .iter()
-            .find(|net| net.id == id)
-            .expect("each listed NIC has a backend");
+        let net = self.config.nets.iter().find(|net| net.id == id);
         let net = NetConfig {
             mtu: self.mtus.get(id).copied(),
-            ..net.clone()
+            ..net.expect("each listed NIC has a backend").clone()
         };
         let mut nic = match &mut self.taps {
             Taps::Named => Net::open(&net)?,

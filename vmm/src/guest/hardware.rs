@@ -5,7 +5,7 @@
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
 use godwit_proto::state::vcpu::VcpuState;
@@ -33,6 +33,7 @@ use crate::devices::virtio::memory::MemoryHandle;
 use crate::devices::virtio::net::{Announcer, NetHandle};
 use crate::fence::Fence;
 use crate::kvm::install_kick_handler;
+use crate::locked;
 use crate::memory::layout::{
     ACPI_GED_IRQ, FIRMWARE_START, KEYBOARD_IRQ, MOUSE_IRQ, Platform, SERIAL_IRQ, VARIABLES_BYTES,
     ram_ranges,
@@ -197,24 +198,13 @@ impl Hardware {
         }
         let vga = super::screen::add_vga(&ram, vm.clone(), &pci, &mut pio, &mut mmio)?;
         pci.register(&mut pio, &mut mmio)?;
-        super::bios::add_devices(
-            config.pc.is_pc(),
-            firmware.as_deref(),
-            &ram,
-            &interrupts,
-            &mut pio,
-        )?;
+        let (is_pc, files) = (config.pc.is_pc(), &attachments.files);
+        super::bios::add_devices(is_pc, firmware.as_deref(), &ram, &interrupts, &mut pio)?;
         let variables = builder.state_disk(config.variables.as_ref(), &mut handles)?;
         let tpm = builder.tpm(&mut handles, &mut mmio)?;
         drop(builder);
-        let chipset = super::chipset::add(
-            &config,
-            &attachments.files,
-            &interrupts,
-            listener,
-            &mut pio,
-            &mut mmio,
-        )?;
+        let chipset =
+            super::chipset::add(&config, files, &interrupts, listener, &mut pio, &mut mmio)?;
         let optional = OptionalDevices::new(
             &config,
             chipset,
@@ -364,13 +354,9 @@ impl Hardware {
             }
             KernelConfig::Firmware(firmware) => {
                 let mut file = boot::open_firmware(firmware, &self.files)?;
+                let keys = config.pc.secure_boot.then_some(&self.files);
                 match &self.flash {
-                    Some(flash) => boot::firmware::load(
-                        memory,
-                        flash,
-                        &mut file,
-                        config.pc.secure_boot.then_some(&self.files),
-                    )?,
+                    Some(flash) => boot::firmware::load(memory, flash, &mut file, keys)?,
                     None => boot::cloudhv::load(memory, &ranges, &mut file, rsdp()?)?,
                 }
             }
@@ -480,13 +466,8 @@ impl Hardware {
     /// The screen, the keyboard and the pointer; only a Q35 has them.
     pub(super) fn screen(&self) -> Option<Screen> {
         let (ports, tablet) = (self.firmware.clone()?, self.handles().tablet.clone()?);
-        Some(Screen::new(
-            &self.ram,
-            ports,
-            tablet,
-            self.vga.clone(),
-            self.output.clone(),
-        ))
+        let (vga, output) = (self.vga.clone(), self.output.clone());
+        Some(Screen::new(&self.ram, ports, tablet, vga, output))
     }
 
     pub(super) fn agent(&self) -> Option<&AgentChannel> {
@@ -495,11 +476,7 @@ impl Hardware {
 
     /// The network cards.
     pub(super) fn cards(&self) -> Vec<NetHandle> {
-        self.handles()
-            .nets
-            .iter()
-            .map(|(_, handle)| handle.clone())
-            .collect()
+        Vec::from_iter(self.handles().nets.iter().map(|(_, card)| card.clone()))
     }
 }
 
@@ -514,8 +491,4 @@ fn flash(
         flash.load(disk.path.clone())?;
     }
     Ok(Arc::new(flash))
-}
-
-pub(super) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -10,11 +10,13 @@ use godwit_proto::guest::{DiskSpec, GuestSpec, NetSpec};
 use godwit_proto::process::HardwareStatus;
 
 use super::devices::{Builder, Handles, Taps};
-use super::hardware::{Claiming, locked};
+use super::hardware::Claiming;
 use super::{DiskMirror, Guest, GuestError, Phase, wrong_state};
 use crate::config::{self, ConfigError, GuestConfig};
 use crate::devices::hot_plug::{HotPlugController, Item};
+use crate::devices::pci::PciFunction;
 use crate::devices::virtio::block::Block;
+use crate::locked;
 
 /// Opens the file of a disk that is to be added, with the access that the guest needs.
 ///
@@ -36,10 +38,7 @@ impl Guest {
         mirror: Option<Arc<dyn DiskMirror>>,
     ) -> Result<(), GuestError> {
         let id = disk.id.clone();
-        let mirrors = mirror
-            .map(|mirror| (id.clone(), mirror))
-            .into_iter()
-            .collect();
+        let mirrors = BTreeMap::from_iter(mirror.map(|mirror| (id.clone(), mirror)));
         self.plug(
             (slot, bus),
             &id,
@@ -189,18 +188,10 @@ impl Guest {
     /// The file is shorter, or the size is not a multiple of the disk's blocks.
     pub fn grow_disk(&self, id: &str, bytes: u64) -> Result<(), GuestError> {
         let _turn = self.turn_to_change()?;
-        let function = self
-            .machine
-            .handles()
-            .functions
-            .iter()
-            .find(|(device, _)| device.kind == DeviceKind::Disk && device.id == id)
-            .map(|(_, function)| function.clone());
-        let (Some(function), Some(content)) = (
-            function,
-            self.disk_content(id)
-                .filter(|content| content.bytes() < bytes),
-        ) else {
+        let is_disk = |device: &Device| device.kind == DeviceKind::Disk && device.id == id;
+        let found = self.find_function(is_disk);
+        let content = self.disk_content(id).filter(|disk| disk.bytes() < bytes);
+        let (Some((_, function)), Some(content)) = (found, content) else {
             return Ok(());
         };
         function.quiesce();
@@ -215,13 +206,8 @@ impl Guest {
     /// What the guest has now.
     pub fn hardware_status(&self) -> HardwareStatus {
         let spec = self.spec();
-        let devices: Vec<String> = spec
-            .disks
-            .iter()
-            .map(|disk| &disk.id)
-            .chain(spec.nets.iter().map(|net| &net.id))
-            .cloned()
-            .collect();
+        let disks = spec.disks.iter().map(|disk| disk.id.clone());
+        let devices = Vec::from_iter(disks.chain(spec.nets.iter().map(|net| net.id.clone())));
         let (plugged, allowed) = self.added_memory();
         HardwareStatus {
             has_ejected: self.has_ejected_last_vcpu()
@@ -243,31 +229,32 @@ impl Guest {
         slots
             .chain((1..self.spec().vcpus).map(Item::Vcpu))
             .for_each(|item| controller.cancel_removal(item));
-        self.machine
-            .handles()
-            .memory
-            .iter()
-            .for_each(|memory| memory.request(memory.bytes().1));
+        if let Some(memory) = &self.machine.handles().memory {
+            memory.request(memory.bytes().1);
+        }
     }
 
     fn slot_of(&self, id: &str) -> Option<u8> {
+        let found = self.find_function(|device| device.kind.is_disk_or_nic() && device.id == id);
+        found.map(|(slot, _)| slot)
+    }
+
+    /// The slot and the function of the first device that `matches`.
+    fn find_function(
+        &self,
+        matches: impl Fn(&Device) -> bool,
+    ) -> Option<(u8, Arc<dyn PciFunction>)> {
         let handles = self.machine.handles();
-        let found = handles
-            .functions
-            .iter()
-            .find(|(device, _)| device.kind.is_disk_or_nic() && device.id == id);
-        found.map(|(device, _)| device.slot)
+        let (device, function) = handles.functions.iter().find(|(of, _)| matches(of))?;
+        Some((device.slot, function.clone()))
     }
 
     pub(super) fn controller(&self) -> Result<&HotPlugController, GuestError> {
-        self.machine
-            .optional
-            .hot_plug
-            .as_deref()
-            .ok_or(GuestError::WrongState {
-                request: "change the hardware of",
-                is: "was started without hot plug",
-            })
+        let controller = self.machine.optional.hot_plug.as_deref();
+        controller.ok_or(GuestError::WrongState {
+            request: "change the hardware of",
+            is: "was started without hot plug",
+        })
     }
 
     pub(super) fn turn_to_change(&self) -> Result<MutexGuard<'_, ()>, GuestError> {

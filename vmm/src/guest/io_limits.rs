@@ -3,9 +3,9 @@
 use std::sync::{Arc, Mutex};
 
 use super::Guest;
-use super::hardware::locked;
 use crate::devices::virtio::net::NetHandle;
 use crate::devices::virtio::rate_limiter::RateLimiter;
+use crate::locked;
 
 /// The rate limits of a VM. 0 means no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

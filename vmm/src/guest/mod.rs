@@ -62,6 +62,7 @@ use crate::devices::terminal::Sink;
 use crate::devices::virtio::console::Console;
 use crate::fence::{Fence, Stall};
 use crate::interrupt::LevelLine;
+use crate::locked;
 use crate::memory::dirty_rate::DirtyRate;
 use crate::memory::lazy::LazyFill;
 use crate::memory::post_copy::PostCopy;
@@ -90,7 +91,7 @@ pub use screen::{Screen, Shown};
 pub use snapshot::PartialSnapshot;
 
 use event::{Inbox, Signal, Signals};
-use hardware::{Claiming, Hardware, locked};
+use hardware::{Claiming, Hardware};
 
 /// The connections of a guest to this process and its host. By default, the serial port's output is dropped, and there is
 /// no console.

@@ -43,20 +43,13 @@ impl OptionalDevices {
             ..Self::default()
         };
         if config.max_vcpus.is_some() {
-            let controller = HotPlugController::new(
-                pci.clone(),
-                match &devices.chipset {
-                    Some(chipset) => chipset.line(Event::HotPlug),
-                    None => interrupts.line(HOT_PLUG_IRQ)?,
-                },
-                ticks.clone(),
-                config.vcpus,
-            );
-            pio.insert(
-                HOT_PLUG_PORT.into(),
-                (BANKS * BANK_BYTES).into(),
-                controller.clone(),
-            )?;
+            let line = match &devices.chipset {
+                Some(chipset) => chipset.line(Event::HotPlug),
+                None => interrupts.line(HOT_PLUG_IRQ)?,
+            };
+            let controller = HotPlugController::new(pci.clone(), line, ticks.clone(), config.vcpus);
+            let ports = (BANKS * BANK_BYTES).into();
+            pio.insert(HOT_PLUG_PORT.into(), ports, controller.clone())?;
             devices.hot_plug = Some(controller);
         }
         if config.has_watchdog {
@@ -70,13 +63,9 @@ impl OptionalDevices {
 
     /// Whether the watchdog runs, or a hot plug event is unread.
     pub(super) fn needs_ticks(&self) -> bool {
-        self.hot_plug
-            .iter()
-            .any(|controller| controller.has_unread_events())
-            || self
-                .watchdog
-                .iter()
-                .any(|(watchdog, _)| watchdog.is_running())
+        let (hot_plug, watchdog) = (self.hot_plug.as_deref(), self.watchdog.as_ref());
+        hot_plug.is_some_and(HotPlugController::has_unread_events)
+            || watchdog.is_some_and(|(watchdog, _)| watchdog.is_running())
     }
 
     /// A mask without the vCPUs that the guest has ejected.
@@ -100,13 +89,10 @@ impl OptionalDevices {
 impl GuestConfig {
     /// `present` is [`OptionalDevices::present_vcpus`].
     pub(super) fn acpi(&self, present: u64) -> acpi::Machine {
+        let ranges = self.ram_size().ranges(self.platform);
         acpi::Machine {
             pci: Topology::of(&self.devices),
-            ram_end: self
-                .ram_size()
-                .ranges(self.platform)
-                .last()
-                .map_or(0, |ram| ram.start + ram.len),
+            ram_end: ranges.last().map_or(0, |ram| ram.start + ram.len),
             vcpus: self.max_vcpus.unwrap_or(self.vcpus),
             absent: !present | u64::MAX.unbounded_shl(self.vcpus),
             has_hot_plug: self.max_vcpus.is_some(),

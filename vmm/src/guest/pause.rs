@@ -5,10 +5,10 @@
 
 use std::time::{Duration, Instant};
 
-use super::hardware::locked;
 use super::{Guest, GuestError, Phase, SavedState, restore, save, wrong_state};
 use crate::devices::Pause;
 use crate::devices::tpm::Tpm;
+use crate::locked;
 
 impl Guest {
     /// Starts the guest, or continues it after a pause.

@@ -67,11 +67,8 @@ impl PowerOn {
         for (power_on, restored) in self.vcpus.iter_mut().zip(restored) {
             // KVM accepts a wider table, and the guest would fail when it uses a high address.
             let needed = HostCpu::new(restored.cpuid.iter().copied(), false).physical_bits();
-            if let Some(here) = self
-                .host
-                .as_ref()
-                .map(HostCpu::physical_bits)
-                .filter(|here| *here < needed)
+            if let Some(here) = self.host.as_ref().map(HostCpu::physical_bits)
+                && here < needed
             {
                 return Err(CpuError::AddressBits { needed, here });
             }
@@ -133,7 +130,7 @@ fn lists_features(msr: &Msr) -> bool {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
 
     /// Leaf 1 EAX of a Skylake server and of Sapphire Rapids, and the latter's `IA32_ARCH_CAPABILITIES` under Linux 6.1
@@ -142,7 +139,7 @@ mod tests {
     const SAPPHIRE_RAPIDS: u32 = 0x0008_06f8;
     const CAPABILITIES: u64 = 0x4000_0000_0c08_e0eb;
 
-    fn vcpu(signature: u32, tsc_khz: u32, msrs: &[(u32, u64)]) -> VcpuState {
+    pub(crate) fn vcpu(signature: u32, tsc_khz: u32, msrs: &[(u32, u64)]) -> VcpuState {
         let msr = |&(index, value): &(u32, u64)| Msr { index, value };
         VcpuState {
             index: 0,

@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use godwit_proto::device::DeviceKind;
 
-use super::hardware::locked;
 use super::time::MSR_TSC;
 use super::{Guest, GuestError, Phase};
 use crate::cpu;
 use crate::devices::hot_plug::Item;
 use crate::devices::virtio::memory::MemoryHandle;
+use crate::locked;
 use crate::processor::{Moment, ProcessorError, Vm};
 use crate::software::{self, SoftwareError};
 use crate::vcpu::VcpuHandle;
@@ -137,11 +137,8 @@ impl Guest {
         vcpu.set_model_msrs(self.ram().platform(), self.arch_capabilities())?;
         let state = vcpu.save(None, &machine.vm)?;
         machine.power_on().add_vcpu(state);
-        Ok(Arc::new(VcpuHandle::spawn(
-            vcpu,
-            kicker,
-            machine.shared.clone(),
-        )?))
+        let handle = VcpuHandle::spawn(vcpu, kicker, machine.shared.clone())?;
+        Ok(Arc::new(handle))
     }
 
     /// Asks the guest to have `bytes` of memory, as far as that is within its headroom.
@@ -155,11 +152,8 @@ impl Guest {
 
     /// The added memory that the guest has, and that which it has or may take.
     pub(super) fn added_memory(&self) -> (u64, u64) {
-        self.machine
-            .handles()
-            .memory
-            .as_ref()
-            .map_or((0, 0), MemoryHandle::bytes)
+        let memory = &self.machine.handles().memory;
+        memory.as_ref().map_or((0, 0), MemoryHandle::bytes)
     }
 
     /// Asks the guest to leave `bytes` in its balloon, if it has one.

@@ -106,13 +106,8 @@ impl SavedGuest {
             return Err(GuestError::NoPointer);
         }
         let expected = RamSize::of(&self.spec).ranges(Platform::of(&self.spec.boot.kernel));
-        let same = self.layout.ranges.len() == expected.len()
-            && self
-                .layout
-                .ranges
-                .iter()
-                .zip(&expected)
-                .all(|(saved, here)| (saved.start, saved.len) == (here.start, here.len));
+        let saved = self.layout.ranges.iter().map(|ram| (ram.start, ram.len));
+        let same = saved.eq(expected.iter().map(|ram| (ram.start, ram.len)));
         if !same {
             return Err(GuestError::Mismatch {
                 what: "memory ranges in a different address map",
@@ -225,18 +220,17 @@ pub(super) fn restore(
     }
     image::check(&memory, file_bytes(&saved.spec))?;
     let path = dir.join(MEMORY_FILE);
-    let file = File::open(&path).map_err(|source| GuestError::SnapshotRead {
+    let failed = |source| GuestError::SnapshotRead {
         path: path.clone(),
         source,
-    })?;
-    check_length(&file, &path, memory.file_bytes)?;
+    };
+    let file = File::open(&path).map_err(failed)?;
+    // Detects a truncated file before anything is built.
+    let len = file.metadata().map_err(failed)?.len();
+    check_same("bytes in its memory file", len, memory.file_bytes)?;
 
-    let guest = Guest::assemble(
-        saved.spec.clone(),
-        attachments,
-        Claiming::Now,
-        Phase::Waiting,
-    )?;
+    let spec = saved.spec.clone();
+    let guest = Guest::assemble(spec, attachments, Claiming::Now, Phase::Waiting)?;
     if !options.ignore_cpu_features {
         guest.machine.power_on().check_cpu_model(&saved.vcpus)?;
     }
@@ -382,18 +376,6 @@ fn await_vcpus(guest: &Guest, vcpus: Vec<Restoring>) -> Result<(), GuestError> {
         }
         _ => Ok(result?),
     }
-}
-
-/// Detects a truncated file before anything is built.
-fn check_length(file: &File, path: &Path, expected: u64) -> Result<(), GuestError> {
-    let len = file
-        .metadata()
-        .map_err(|source| GuestError::SnapshotRead {
-            path: path.into(),
-            source,
-        })?
-        .len();
-    check_same("bytes in its memory file", len, expected)
 }
 
 fn apply_overrides(spec: &mut GuestSpec, overrides: &Overrides) -> Result<(), GuestError> {

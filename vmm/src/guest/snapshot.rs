@@ -58,17 +58,13 @@ pub(super) fn take_into(
     let written = guest
         .complete_memory()
         .and_then(|()| fill(guest, memory, state));
-    let pause = paused.elapsed();
+    let pause = was_running.then(|| paused.elapsed());
     if was_running {
         guest.resume_in_turn()?;
     }
     Ok(SnapshotReport {
         bytes_written: written?,
-        pause_ns: if was_running {
-            pause.as_nanos() as u64
-        } else {
-            0
-        },
+        pause_ns: pause.map_or(0, |pause| pause.as_nanos() as u64),
         total_ns: begin.elapsed().as_nanos() as u64,
     })
 }

@@ -66,6 +66,7 @@ mod tests {
     use godwit_proto::state::vcpu::Msr;
 
     use super::*;
+    use crate::guest::power_on::tests::vcpu;
 
     #[test]
     fn time_passes_by_the_time_of_day_unless_a_clock_is_wrong() {
@@ -100,20 +101,7 @@ mod tests {
             host_tsc: 0,
         };
         let msr = |index, value| Msr { index, value };
-        let mut vcpu = VcpuState {
-            index: 0,
-            mp_state: 0,
-            regs: [0; 144],
-            sregs: [0; 312],
-            xcrs: Vec::new(),
-            xsave: Vec::new(),
-            debug_regs: [0; 128],
-            lapic: [0; 1024],
-            msrs: vec![msr(MSR_TSC, 7), msr(0x6e0, 9)],
-            events: [0; 64],
-            tsc_khz: 2_500_000,
-            cpuid: Vec::new(),
-        };
+        let mut vcpu = vcpu(0, 2_500_000, &[(MSR_TSC, 7), (0x6e0, 9)]);
         let time = Duration::from_secs(4);
         pass(time, &mut clock, std::slice::from_mut(&mut vcpu));
         assert_eq!(clock.clock_ns, 4_000_000_005);

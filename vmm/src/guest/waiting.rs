@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use super::event::Woken;
-use super::hardware::locked;
 use super::{Guest, GuestEvent, Phase};
+use crate::locked;
 use crate::vcpu::Throttle;
 
 const TICK: Duration = Duration::from_millis(500);
@@ -61,10 +61,8 @@ impl Guest {
                         .as_ref()
                         .is_some_and(Throttle::is_active);
             if is_at_full_speed
-                && optional
-                    .watchdog
-                    .as_ref()
-                    .is_some_and(|(watchdog, _)| watchdog.tick(TICK))
+                && let Some((watchdog, _)) = &optional.watchdog
+                && watchdog.tick(TICK)
             {
                 tracing::warn!("the guest has stopped pinging its watchdog; resetting it");
                 return Some(GuestEvent::Reset);

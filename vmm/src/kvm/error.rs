@@ -100,3 +100,11 @@ impl KvmError {
         }
     }
 }
+
+/// Names the `operation` in the error of an ioctl.
+pub(super) fn attempt<T>(
+    operation: &'static str,
+    result: Result<T, kvm_ioctls::Error>,
+) -> Result<T, KvmError> {
+    result.map_err(KvmError::ioctl(operation))
+}

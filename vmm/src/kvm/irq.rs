@@ -23,6 +23,7 @@ const PIC_PINS: u32 = 16;
 /// each need fewer than this.
 pub(crate) const MAX_GSIS: usize = 2048;
 
+#[derive(Default)]
 struct Routes {
     /// Index is the GSI minus [`IOAPIC_PINS`]. `None` is a free slot.
     messages: Vec<Option<MsiMessage>>,
@@ -42,13 +43,8 @@ impl IrqRouter {
     /// # Errors
     /// [`InterruptError::Kernel`].
     pub(super) fn new(vm: Arc<VmFd>) -> Result<Arc<Self>, InterruptError> {
-        let router = Self {
-            vm,
-            routes: Mutex::new(Routes {
-                messages: Vec::new(),
-                is_changed: false,
-            }),
-        };
+        let routes = Mutex::default();
+        let router = Self { vm, routes };
         router.apply(&router.lock())?;
         Ok(Arc::new(router))
     }

@@ -36,6 +36,7 @@ use crate::cpu::HostCpu;
 
 pub(crate) use dirty::{DirtyRing, RING_MAX_ENTRIES};
 pub use error::KvmError;
+use error::attempt;
 pub(crate) use irq::{IrqRouter, MsiRouter};
 pub(crate) use kick::{KICK_SIGNAL, Kicker, install_kick_handler};
 pub(crate) use tsc::TscAnchor;
@@ -221,13 +222,10 @@ impl Hypervisor {
         };
         // Keeps a guest from blocking a core's interrupts forever. KVM resumes the guest by itself, and exits only if
         // the vCPU's state is lost, which ends the VM like any unknown exit.
-        if self
-            .kvm
-            .check_extension_raw(KVM_CAP_X86_NOTIFY_VMEXIT.into())
-            > 0
-        {
+        let notify = KVM_CAP_X86_NOTIFY_VMEXIT;
+        if self.kvm.check_extension_raw(notify.into()) > 0 {
             let cap = kvm_enable_cap {
-                cap: KVM_CAP_X86_NOTIFY_VMEXIT,
+                cap: notify,
                 args: [KVM_X86_NOTIFY_VMEXIT_ENABLED.into(), 0, 0, 0],
                 ..Default::default()
             };
@@ -265,10 +263,8 @@ mod tests {
     use super::*;
 
     fn refused(path: &Path) -> KvmError {
-        match Hypervisor::open_at(path) {
-            Ok(_) => panic!("{} is no KVM device", path.display()),
-            Err(error) => error,
-        }
+        let opened = Hypervisor::open_at(path);
+        opened.err().expect("it is no KVM device")
     }
 
     #[test]

@@ -11,9 +11,10 @@
 //! Kernels before Linux 5.16 neither report TSC offsets nor let them be set. There each vCPU's TSC is read
 //! on its own and set with one write, which is less exact.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 
 use super::{KvmError, Vcpu, Vm, vcpu_attr};
+use crate::locked;
 
 /// If two readings of kvmclock are at most this far apart, the thread was not preempted between them, ns.
 const UNDISTURBED_NS: u64 = 50_000;
@@ -52,10 +53,6 @@ impl TscAnchor {
             first: Mutex::new(None),
         }
     }
-
-    fn first(&self) -> MutexGuard<'_, Option<First>> {
-        self.first.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 /// Both clocks at nearly the same moment.
@@ -77,7 +74,7 @@ impl Vcpu {
         vm: &Vm,
     ) -> Result<Option<u64>, KvmError> {
         let offset = self.tsc_offset()?;
-        let mut first = anchor.first();
+        let mut first = locked(&anchor.first);
         if let (Some(first), Some(offset)) = (first.filter(|first| first.khz == khz), offset) {
             let ahead = offset.wrapping_sub(first.offset);
             return Ok(Some(first.saved_tsc.wrapping_add(ahead)));
@@ -128,7 +125,7 @@ impl Vcpu {
         let Some(offset) = self.tsc_offset()?.filter(|_| khz != 0) else {
             return Ok(());
         };
-        let mut first = anchor.first();
+        let mut first = locked(&anchor.first);
         if let Some(first) = first.filter(|first| first.khz == khz) {
             return self.set_tsc_offset(first.offset.wrapping_add(apart(&first, saved)));
         }

@@ -12,7 +12,7 @@ use kvm_ioctls::{VcpuExit, VcpuFd};
 use zerocopy::IntoBytes;
 
 use super::vm::{from_image, image};
-use super::{DirtyRing, KvmError, TscAnchor, Vm, hyperv};
+use super::{DirtyRing, KvmError, TscAnchor, Vm, attempt, hyperv};
 use crate::boot::BootRegisters;
 use crate::cpu::has_hyperv;
 
@@ -112,9 +112,7 @@ impl Vcpu {
             found: entries.len(),
             expected: kvm_bindings::KVM_MAX_CPUID_ENTRIES,
         })?;
-        self.fd
-            .set_cpuid2(&cpuid)
-            .map_err(KvmError::ioctl("set a vCPU's CPUID"))?;
+        attempt("set a vCPU's CPUID", self.fd.set_cpuid2(&cpuid))?;
         if has_hyperv(&entries) {
             self.enable_synic()?;
         }
@@ -127,9 +125,7 @@ impl Vcpu {
     /// # Errors
     /// [`KvmError::Ioctl`].
     pub(crate) fn sregs(&self) -> Result<kvm_sregs, KvmError> {
-        self.fd
-            .get_sregs()
-            .map_err(KvmError::ioctl("read a vCPU's special registers"))
+        attempt("read a vCPU's special registers", self.fd.get_sregs())
     }
 
     /// Sets general and special registers.
@@ -137,12 +133,8 @@ impl Vcpu {
     /// # Errors
     /// [`KvmError::Ioctl`].
     pub(crate) fn set_registers(&self, regs: &kvm_regs, sregs: &kvm_sregs) -> Result<(), KvmError> {
-        self.fd
-            .set_sregs(sregs)
-            .map_err(KvmError::ioctl("set a vCPU's special registers"))?;
-        self.fd
-            .set_regs(regs)
-            .map_err(KvmError::ioctl("set a vCPU's registers"))
+        attempt("set a vCPU's special registers", self.fd.set_sregs(sregs))?;
+        attempt("set a vCPU's registers", self.fd.set_regs(regs))
     }
 
     /// Sets the registers for a boot protocol; the others keep their values.
@@ -160,10 +152,7 @@ impl Vcpu {
     /// # Errors
     /// [`KvmError::Ioctl`].
     pub(crate) fn registers(&self) -> Result<Registers, KvmError> {
-        let regs = self
-            .fd
-            .get_regs()
-            .map_err(KvmError::ioctl("read a vCPU's registers"))?;
+        let regs = attempt("read a vCPU's registers", self.fd.get_regs())?;
         Ok(Registers {
             index: self.index,
             regs,
@@ -184,38 +173,17 @@ impl Vcpu {
     /// [`KvmError::Ioctl`].
     pub(crate) fn save(&self, msr_indices: &[u32]) -> Result<VcpuState, KvmError> {
         // This comes first: it applies pending INIT and SIPI to the state that is read after it.
-        let mp_state = self
-            .fd
-            .get_mp_state()
-            .map_err(KvmError::ioctl("save run state"))?;
-        let regs = self
-            .fd
-            .get_regs()
-            .map_err(KvmError::ioctl("save registers"))?;
-        let sregs = self
-            .fd
-            .get_sregs()
-            .map_err(KvmError::ioctl("save special registers"))?;
-        let xcrs = self
-            .fd
-            .get_xcrs()
-            .map_err(KvmError::ioctl("save extended control registers"))?;
-        let debug = self
-            .fd
-            .get_debug_regs()
-            .map_err(KvmError::ioctl("save debug registers"))?;
-        let lapic = self
-            .fd
-            .get_lapic()
-            .map_err(KvmError::ioctl("save the local APIC"))?;
+        let mp_state = attempt("save run state", self.fd.get_mp_state())?;
+        let regs = attempt("save registers", self.fd.get_regs())?;
+        let sregs = attempt("save special registers", self.fd.get_sregs())?;
+        let xcrs = attempt("save extended control registers", self.fd.get_xcrs())?;
+        let debug = attempt("save debug registers", self.fd.get_debug_regs())?;
+        let lapic = attempt("save the local APIC", self.fd.get_lapic())?;
         let msrs = match has_hyperv(&self.cpuid) {
             true => self.save_msrs(&hyperv::msr_indices(msr_indices, self.index))?,
             false => self.save_msrs(msr_indices)?,
         };
-        let events = self
-            .fd
-            .get_vcpu_events()
-            .map_err(KvmError::ioctl("save pending events"))?;
+        let events = attempt("save pending events", self.fd.get_vcpu_events())?;
         Ok(VcpuState {
             index: self.index,
             mp_state: mp_state.mp_state,
@@ -356,10 +324,7 @@ impl Vcpu {
                 })
                 .collect();
             let mut msrs = Msrs::from_entries(&entries).expect("a chunk fits one call");
-            let read = self
-                .fd
-                .get_msrs(&mut msrs)
-                .map_err(KvmError::ioctl("save MSRs"))?;
+            let read = attempt("save MSRs", self.fd.get_msrs(&mut msrs))?;
             saved.extend(msrs.as_slice()[..read].iter().map(|m| Msr {
                 index: m.index,
                 value: m.data,
@@ -391,10 +356,7 @@ impl Vcpu {
                 })
                 .collect();
             let table = Msrs::from_entries(&entries).expect("a chunk fits one call");
-            let written = self
-                .fd
-                .set_msrs(&table)
-                .map_err(KvmError::ioctl("restore MSRs"))?;
+            let written = attempt("restore MSRs", self.fd.set_msrs(&table))?;
             if written < chunk.len() {
                 let refused = chunk[written];
                 self.accept_refused_msr(refused)?;
@@ -439,47 +401,34 @@ impl Vcpu {
     fn restore_registers(&mut self, state: &VcpuState) -> Result<(), KvmError> {
         self.set_cpuid(state.cpuid.clone())?;
         if state.tsc_khz != 0
-            && self
-                .fd
-                .get_tsc_khz()
-                .is_ok_and(|here| here != state.tsc_khz)
+            && let Ok(here) = self.fd.get_tsc_khz()
+            && here != state.tsc_khz
         {
             self.fd
                 .set_tsc_khz(state.tsc_khz)
                 .map_err(KvmError::ioctl("scale the TSC to the saved frequency"))?;
         }
-        self.fd
-            .set_mp_state(kvm_mp_state {
-                mp_state: state.mp_state,
-            })
-            .map_err(KvmError::ioctl("restore run state"))?;
+        let mp_state = kvm_mp_state {
+            mp_state: state.mp_state,
+        };
+        attempt("restore run state", self.fd.set_mp_state(mp_state))?;
         let regs: kvm_regs = from_image("registers", &state.regs)?;
         let sregs: kvm_sregs = from_image("special registers", &state.sregs)?;
-        self.fd
-            .set_regs(&regs)
-            .map_err(KvmError::ioctl("restore registers"))?;
-        self.fd
-            .set_sregs(&sregs)
-            .map_err(KvmError::ioctl("restore special registers"))?;
+        attempt("restore registers", self.fd.set_regs(&regs))?;
+        attempt("restore special registers", self.fd.set_sregs(&sregs))?;
         self.fd
             .set_xcrs(&xcrs(&state.xcrs)?)
             .map_err(KvmError::ioctl("restore extended control registers"))?;
         self.restore_xsave(&state.xsave)?;
         let debug: kvm_debugregs = from_image("debug registers", &state.debug_regs)?;
-        self.fd
-            .set_debug_regs(&debug)
-            .map_err(KvmError::ioctl("restore debug registers"))?;
+        attempt("restore debug registers", self.fd.set_debug_regs(&debug))?;
         let lapic: kvm_lapic_state = from_image("local APIC", &state.lapic)?;
-        self.fd
-            .set_lapic(&lapic)
-            .map_err(KvmError::ioctl("restore the local APIC"))
+        attempt("restore the local APIC", self.fd.set_lapic(&lapic))
     }
 
     fn restore_events(&self, state: &VcpuState) -> Result<(), KvmError> {
         let events: kvm_vcpu_events = from_image("pending events", &state.events)?;
-        self.fd
-            .set_vcpu_events(&events)
-            .map_err(KvmError::ioctl("restore pending events"))
+        attempt("restore pending events", self.fd.set_vcpu_events(&events))
     }
 }
 

@@ -15,7 +15,7 @@ use kvm_ioctls::VmFd;
 use zerocopy::{FromBytes, Immutable, IntoBytes};
 
 use super::dirty;
-use super::{DirtyLogSupport, IrqRouter, Kicker, KvmError, Vcpu};
+use super::{DirtyLogSupport, IrqRouter, Kicker, KvmError, Vcpu, attempt};
 use crate::interrupt::InterruptError;
 use crate::memory::MemorySlot;
 use crate::memory::layout::{PAGE_SIZE, VIDEO_START};
@@ -60,9 +60,7 @@ impl Vm {
             flags: KVM_PIT_SPEAKER_DUMMY,
             ..Default::default()
         };
-        self.fd
-            .create_pit2(config)
-            .map_err(KvmError::ioctl("create the timer"))?;
+        attempt("create the timer", self.fd.create_pit2(config))?;
         super::pit::drop_missed_ticks(&self.fd)
     }
 
@@ -87,14 +85,8 @@ impl Vm {
             });
         }
         let entries = entries.min(self.support.ring_max_entries);
-        let mut cap = kvm_enable_cap {
-            cap: KVM_CAP_DIRTY_LOG_RING_ACQ_REL,
-            ..Default::default()
-        };
-        cap.args[0] = dirty::ring_bytes(entries);
-        self.fd
-            .enable_cap(&cap)
-            .map_err(KvmError::ioctl("enable the dirty ring"))?;
+        let (cap, bytes) = (KVM_CAP_DIRTY_LOG_RING_ACQ_REL, dirty::ring_bytes(entries));
+        self.enable("enable the dirty ring", cap, bytes)?;
         self.ring_entries = entries;
         Ok(())
     }
@@ -112,15 +104,17 @@ impl Vm {
         if self.support.initially_set {
             flags |= KVM_DIRTY_LOG_INITIALLY_SET;
         }
-        let mut cap = kvm_enable_cap {
-            cap: KVM_CAP_MANUAL_DIRTY_LOG_PROTECT2,
+        let cap = KVM_CAP_MANUAL_DIRTY_LOG_PROTECT2;
+        self.enable("enable the manual dirty log", cap, flags.into())
+    }
+
+    fn enable(&self, operation: &'static str, cap: u32, argument: u64) -> Result<(), KvmError> {
+        let cap = kvm_enable_cap {
+            cap,
+            args: [argument, 0, 0, 0],
             ..Default::default()
         };
-        cap.args[0] = u64::from(flags);
-        self.fd
-            .enable_cap(&cap)
-            .map_err(KvmError::ioctl("enable the manual dirty log"))?;
-        Ok(())
+        self.fd.enable_cap(&cap).map_err(KvmError::ioctl(operation))
     }
 
     /// Whether pages are protected when the bitmap is cleared rather than when it is read.
@@ -234,11 +228,8 @@ impl Vm {
     /// # Errors
     /// [`KvmError::Ioctl`].
     pub(crate) fn create_vcpu(&self, index: u32) -> Result<(Vcpu, Kicker), KvmError> {
-        let fd = self
-            .fd
-            .create_vcpu(u64::from(index))
-            .map_err(KvmError::ioctl("create a vCPU"))?;
-        let kicker = Kicker::map(&fd, self.fd.run_size()).map_err(KvmError::ioctl("map a vCPU"))?;
+        let fd = attempt("create a vCPU", self.fd.create_vcpu(u64::from(index)))?;
+        let kicker = Kicker::map(&fd, attempt("map a vCPU", self.fd.run_size()))?;
         let ring = match self.ring_entries {
             0 => None,
             entries => Some(
@@ -266,10 +257,7 @@ impl Vm {
                 .map_err(KvmError::ioctl("save an interrupt controller"))?;
             Ok(image(&chip.chip))
         };
-        let pit = self
-            .fd
-            .get_pit2()
-            .map_err(KvmError::ioctl("save the timer"))?;
+        let pit = attempt("save the timer", self.fd.get_pit2())?;
         Ok(IrqchipState {
             pic_master: chip(KVM_IRQCHIP_PIC_MASTER)?,
             pic_slave: chip(KVM_IRQCHIP_PIC_SLAVE)?,
@@ -283,13 +271,11 @@ impl Vm {
     /// # Errors
     /// [`KvmError::StateSize`] or [`KvmError::Ioctl`].
     pub(crate) fn restore_irqchip(&self, state: &IrqchipState) -> Result<(), KvmError> {
+        let ioapic = super::irq::without_pci_levels(state.ioapic);
         for (chip_id, bytes) in [
             (KVM_IRQCHIP_PIC_MASTER, &state.pic_master),
             (KVM_IRQCHIP_PIC_SLAVE, &state.pic_slave),
-            (
-                KVM_IRQCHIP_IOAPIC,
-                &super::irq::without_pci_levels(state.ioapic),
-            ),
+            (KVM_IRQCHIP_IOAPIC, &ioapic),
         ] {
             let chip = from_image("interrupt controller", bytes)?;
             let chip = kvm_irqchip {
@@ -303,9 +289,7 @@ impl Vm {
         }
         if let Some(pit2) = &state.pit2 {
             let pit: kvm_pit_state2 = from_image("timer", pit2)?;
-            self.fd
-                .set_pit2(&pit)
-                .map_err(KvmError::ioctl("restore the timer"))?;
+            attempt("restore the timer", self.fd.set_pit2(&pit))?;
         }
         Ok(())
     }
@@ -315,10 +299,7 @@ impl Vm {
     /// # Errors
     /// [`KvmError::Ioctl`].
     pub(crate) fn save_clock(&self) -> Result<ClockState, KvmError> {
-        let clock = self
-            .fd
-            .get_clock()
-            .map_err(KvmError::ioctl("read kvmclock"))?;
+        let clock = attempt("read kvmclock", self.fd.get_clock())?;
         let valid = |flag: u32, value: u64| if clock.flags & flag != 0 { value } else { 0 };
         Ok(ClockState {
             clock_ns: clock.clock,
@@ -346,9 +327,7 @@ impl Vm {
             clock: state.clock_ns,
             ..Default::default()
         };
-        self.fd
-            .set_clock(&clock)
-            .map_err(KvmError::ioctl("set kvmclock"))
+        attempt("set kvmclock", self.fd.set_clock(&clock))
     }
 }
 

@@ -10,7 +10,7 @@
 //! Right after `start`, `collect` may report every page; this costs nothing, because a migration copies all memory at
 //! that point anyway.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
@@ -21,6 +21,7 @@ use super::layout::PAGE_SIZE;
 use super::untracked::{Suspension, SuspensionSlot};
 use super::{GuestRam, MemorySlot};
 use crate::kvm::{DirtyRing, KvmError};
+use crate::locked;
 use crate::processor::{ProcessorError, Vm};
 
 /// Pages that are cleared with one system call. The kernel holds a lock meanwhile for which a vCPU waits when it touches a
@@ -89,7 +90,7 @@ impl DirtyLog {
             self.vm
                 .take_device_log(slot, || region.get_mmap().bitmap().take());
         }
-        self.rings().written.fill(0);
+        locked(&self.rings).written.fill(0);
         self.vm.attach(&self.ram, true, SLOT_BREAK)
     }
 
@@ -116,7 +117,7 @@ impl DirtyLog {
             }
         }
         if self.vm.ring_entries() > 0 {
-            let mut rings = self.rings();
+            let mut rings = locked(&self.rings);
             rings.drain(&self.vm, &self.slots)?;
             into.union(&rings.drained);
             rings.drained.clear();
@@ -134,7 +135,7 @@ impl DirtyLog {
         if self.vm.ring_entries() == 0 {
             return self.vm.written_by_vcpu();
         }
-        let mut rings = self.rings();
+        let mut rings = locked(&self.rings);
         let none = vec![0; rings.rings.len()];
         let mut written = std::mem::replace(&mut rings.written, none);
         written.truncate(rings.vcpus);
@@ -143,7 +144,7 @@ impl DirtyLog {
 
     /// Follows a change of the number of vCPUs. `ring` is that of a vCPU that was just created.
     pub(crate) fn set_vcpus(&self, vcpus: usize, ring: Option<DirtyRing>) {
-        let rings = &mut *self.rings();
+        let rings = &mut *locked(&self.rings);
         rings.rings.extend(ring);
         rings.written.resize(rings.rings.len(), 0);
         rings.vcpus = vcpus;
@@ -154,11 +155,7 @@ impl DirtyLog {
     /// # Errors
     /// [`ProcessorError::Kvm`].
     pub(crate) fn drain_rings(&self) -> Result<(), ProcessorError> {
-        self.rings().drain(&self.vm, &self.slots)
-    }
-
-    fn rings(&self) -> std::sync::MutexGuard<'_, Rings> {
-        self.rings.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.rings).drain(&self.vm, &self.slots)
     }
 
     /// Logs writes to `pages` again. Call this before reading collected pages.

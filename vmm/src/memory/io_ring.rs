@@ -348,15 +348,17 @@ impl<T> Drop for IoRing<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::{TestMemory, segment};
     use std::fs::File;
     use std::os::unix::fs::FileExt;
-    use vm_memory::{Bytes, GuestAddress};
+    use vm_memory::GuestAddress;
 
-    fn ring(file: &File) -> Option<(IoRing<u32>, GuestMemory)> {
+    /// A ring on an empty file. `None` skips the test.
+    fn ring() -> Option<(IoRing<u32>, GuestMemory, Arc<File>)> {
         let memory = GuestMemory::from_ranges(&[(GuestAddress(0), 0x10000)]).unwrap();
-        let file = Arc::new(file.try_clone().unwrap());
-        match IoRing::new(4, memory.clone(), file) {
-            Ok(ring) => Some((ring, memory)),
+        let file = Arc::new(tempfile::tempfile().unwrap());
+        match IoRing::new(4, memory.clone(), file.clone()) {
+            Ok(ring) => Some((ring, memory, file)),
             Err(error) => {
                 godwit_testkit::skipped!("this kernel gives no io_uring: {error}");
                 None
@@ -364,11 +366,8 @@ mod tests {
         }
     }
 
-    fn segment(address: u64, len: u32) -> Segment {
-        Segment {
-            address: GuestAddress(address),
-            len,
-        }
+    fn write(offset: u64, durable: bool) -> Operation {
+        Operation::Write { offset, durable }
     }
 
     fn finish(ring: &mut IoRing<u32>, count: usize) -> Vec<(u32, io::Result<()>)> {
@@ -387,27 +386,17 @@ mod tests {
 
     #[test]
     fn requests_finish_with_their_tags_and_data() {
-        let file = tempfile::tempfile().unwrap();
-        let Some((mut ring, memory)) = ring(&file) else {
+        let Some((mut ring, memory, file)) = ring() else {
             return;
         };
-        memory.write_slice(&[7; 0x3000], GuestAddress(0)).unwrap();
-        let durable = |offset, durable| Operation::Write { offset, durable };
-        ring.start(durable(0, false), &[segment(0, 0x1000)], 1)
-            .unwrap();
-        ring.start(
-            durable(0x1000, true),
-            &[segment(0, 1), segment(1, 0xfff)],
-            2,
-        )
-        .unwrap();
+        memory.put(0, &[7; 0x3000]);
+        let (whole, parts) = ([segment(0, 0x1000)], [segment(0, 1), segment(1, 0xfff)]);
+        ring.start(write(0, false), &whole, 1).unwrap();
+        ring.start(write(0x1000, true), &parts, 2).unwrap();
         ring.start(Operation::Sync, &[], 3).unwrap();
         let done = finish(&mut ring, 3);
         assert!(done.iter().all(|(_, result)| result.is_ok()));
-        assert_eq!(
-            done.iter().map(|(tag, _)| *tag).collect::<Vec<_>>(),
-            [1, 2, 3]
-        );
+        assert!(done.iter().map(|(tag, _)| *tag).eq(1..=3));
         let mut seen = [0; 0x2000];
         file.read_exact_at(&mut seen, 0).unwrap();
         assert_eq!(seen, [7; 0x2000]);
@@ -417,11 +406,10 @@ mod tests {
     fn a_read_past_the_end_fails_and_marks_what_it_wrote() {
         use vm_memory::bitmap::Bitmap;
         use vm_memory::{GuestMemoryBackend, GuestMemoryRegion};
-        let file = tempfile::tempfile().unwrap();
-        file.write_all_at(&[9; 0x1000], 0).unwrap();
-        let Some((mut ring, memory)) = ring(&file) else {
+        let Some((mut ring, memory, file)) = ring() else {
             return;
         };
+        file.write_all_at(&[9; 0x1000], 0).unwrap();
         ring.start(Operation::Read { offset: 0 }, &[segment(0x2000, 0x2000)], 5)
             .unwrap();
         let done = finish(&mut ring, 1);
@@ -430,15 +418,12 @@ mod tests {
         let region = memory.iter().next().unwrap();
         assert!(region.bitmap().dirty_at(0x2000));
         assert!(!region.bitmap().dirty_at(0x1000));
-        assert_eq!(memory.read_obj::<u8>(GuestAddress(0x2fff)).unwrap(), 9);
+        assert_eq!(memory.value_at::<u8>(0x2fff), 9);
     }
 
     #[test]
     fn a_segment_outside_memory_gives_the_tag_back() {
-        let file = tempfile::tempfile().unwrap();
-        let Some((mut ring, _)) = ring(&file) else {
-            return;
-        };
+        let Some((mut ring, ..)) = ring() else { return };
         for _ in 0..20 {
             let (tag, error) = ring
                 .start(Operation::Read { offset: 0 }, &[segment(0xffff, 2)], 8)
@@ -450,17 +435,12 @@ mod tests {
 
     #[test]
     fn dropping_a_ring_waits_for_what_is_in_flight() {
-        let file = tempfile::tempfile().unwrap();
-        let Some((mut ring, memory)) = ring(&file) else {
+        let Some((mut ring, memory, file)) = ring() else {
             return;
         };
-        memory.write_slice(&[3; 0x1000], GuestAddress(0)).unwrap();
+        memory.put(0, &[3; 0x1000]);
         for i in 0..4 {
-            let offset = u64::from(i) * 0x1000;
-            let write = Operation::Write {
-                offset,
-                durable: true,
-            };
+            let write = write(u64::from(i) * 0x1000, true);
             ring.start(write, &[segment(0, 0x1000)], i).unwrap();
         }
         assert!(!ring.has_room());
@@ -473,8 +453,7 @@ mod tests {
 
     #[test]
     fn what_a_ring_is_not_for_is_refused() {
-        let file = tempfile::tempfile().unwrap();
-        let Some((mut ring, _)) = ring(&file) else {
+        let Some((mut ring, _, file)) = ring() else {
             return;
         };
         let disabled: io::Result<IoUring> = IoUring::builder().setup_r_disabled().build(1);
@@ -499,15 +478,11 @@ mod tests {
 
     #[test]
     fn what_the_kernel_gives_up_is_done_all_the_same() {
-        let file = tempfile::tempfile().unwrap();
-        let Some((mut ring, memory)) = ring(&file) else {
+        let Some((mut ring, memory, file)) = ring() else {
             return;
         };
-        memory.write_slice(&[5; 0x1000], GuestAddress(0)).unwrap();
-        let write = Operation::Write {
-            offset: 0,
-            durable: true,
-        };
+        memory.put(0, &[5; 0x1000]);
+        let write = write(0, true);
         let operations = [write, Operation::Read { offset: 0 }, Operation::Sync];
         for (index, operation) in operations.into_iter().enumerate() {
             // The kernel has not received the requests, so it has not started them.
@@ -519,7 +494,6 @@ mod tests {
         let mut seen = [0; 0x1000];
         file.read_exact_at(&mut seen, 0).unwrap();
         assert_eq!(seen, [5; 0x1000]);
-        memory.read_slice(&mut seen, GuestAddress(0x1000)).unwrap();
-        assert_eq!(seen, [5; 0x1000]);
+        assert_eq!(memory.bytes_at(0x1000, 0x1000), [5; 0x1000]);
     }
 }

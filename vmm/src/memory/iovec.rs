@@ -327,21 +327,15 @@ impl GuestIo {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::{TestMemory, segment};
     use std::os::fd::AsFd;
     use std::os::unix::fs::FileExt;
-    use vm_memory::{Bytes, GuestMemoryRegion};
+    use vm_memory::GuestMemoryRegion;
 
     /// Two adjacent regions, so that a segment can extend over both.
     fn memory() -> GuestMemory {
         GuestMemory::from_ranges(&[(GuestAddress(0), 0x4000), (GuestAddress(0x4000), 0x4000)])
             .unwrap()
-    }
-
-    fn segment(address: u64, len: u32) -> Segment {
-        Segment {
-            address: GuestAddress(address),
-            len,
-        }
     }
 
     fn dirty_pages(memory: &GuestMemory) -> Vec<u64> {
@@ -367,14 +361,8 @@ mod tests {
         // The second segment crosses from the first region into the second.
         let segments = [segment(0x1000, 0x1000), segment(0x3c00, 0x800)];
         io.read_at(file.as_fd(), 512, &segments).unwrap();
-        let mut seen = vec![0; 0x1800];
-        memory
-            .read_slice(&mut seen[..0x1000], GuestAddress(0x1000))
-            .unwrap();
-        memory
-            .read_slice(&mut seen[0x1000..], GuestAddress(0x3c00))
-            .unwrap();
-        assert_eq!(seen, data);
+        assert_eq!(memory.bytes_at(0x1000, 0x1000), data[..0x1000]);
+        assert_eq!(memory.bytes_at(0x3c00, 0x800), data[0x1000..]);
         assert_eq!(dirty_pages(&memory), [1, 3, 4]);
     }
 
@@ -383,7 +371,7 @@ mod tests {
         let file = tempfile::tempfile().unwrap();
         let memory = memory();
         let data: Vec<u8> = (0..3000u32).map(|i| (i * 7) as u8).collect();
-        memory.write_slice(&data, GuestAddress(0)).unwrap();
+        memory.put(0, &data);
         let segments: Vec<_> = (0..3000).map(|i| segment(i, 1)).collect();
         let mut io = GuestIo::new(memory);
         io.write_at(file.as_fd(), 100, &segments, true).unwrap();
@@ -398,14 +386,11 @@ mod tests {
         file.write_all_at(&[5; 0x1000], 0).unwrap();
         let memory = memory();
         let mut io = GuestIo::new(memory.clone());
-        match io.read_cached(
-            file.as_fd(),
-            0,
-            &[segment(0x2000, 0x800), segment(0x3c00, 0x800)],
-        ) {
+        let segments = [segment(0x2000, 0x800), segment(0x3c00, 0x800)];
+        match io.read_cached(file.as_fd(), 0, &segments) {
             Ok(()) => {
                 assert_eq!(dirty_pages(&memory), [2, 3, 4]);
-                assert_eq!(memory.read_obj::<u8>(GuestAddress(0x43ff)).unwrap(), 5);
+                assert_eq!(memory.value_at::<u8>(0x43ff), 5);
             }
             Err(error) if error.raw_os_error() == Some(libc::EOPNOTSUPP) => {
                 godwit_testkit::skipped!("no cached reads on this filesystem: {error}");
@@ -457,9 +442,6 @@ mod tests {
             .unwrap();
         assert_eq!((n, &overflow[..6]), (10, b"456789".as_slice()));
         assert_eq!(dirty_pages(&memory), [0]);
-        assert_eq!(
-            memory.read_obj::<[u8; 4]>(GuestAddress(0x10)).unwrap(),
-            *b"0123"
-        );
+        assert_eq!(memory.bytes_at(0x10, 4), b"0123");
     }
 }

@@ -12,11 +12,8 @@ const KEYS: [(Name, u8, u8); 4] = [(DBX, LIVE, 1), (DB, LIVE, 2), (KEK, LIVE, 3)
 fn store(variables: &[(Name, u8, u8)]) -> Vec<u8> {
     let (mut content, mut at) = (empty_variable_store(), START);
     for &((vendor, name), state, data) in variables {
-        let name: Vec<u8> = name
-            .encode_utf16()
-            .chain([0])
-            .flat_map(u16::to_le_bytes)
-            .collect();
+        let name = name.encode_utf16().chain([0]);
+        let name = Vec::from_iter(name.flat_map(u16::to_le_bytes));
         let record = [
             &[0xaa, 0x55, state][..],
             &[0; 33],

@@ -6,6 +6,7 @@ use std::path::Path;
 
 use godwit_proto::cluster::ArchCapabilities;
 use godwit_proto::codes::ErrorCode;
+use godwit_proto::guest::GuestSpec;
 use godwit_proto::record::{Record, RecordReader, RecordWriter};
 use godwit_proto::state::vcpu::{CpuidEntry, VcpuState};
 use godwit_proto::state::{clock, irqchip, memory, pci, power, serial};
@@ -20,7 +21,7 @@ const SELF_CHECK: &str = "heartbeat=20 every=50 check=8M,rate:20000,verify:50000
 
 /// A paused guest that checks itself, and one that waits to replace it.
 fn paused_and_waiting() -> (Running, Running) {
-    let spec = godwit_proto::guest::GuestSpec {
+    let spec = GuestSpec {
         vcpus: 2,
         rng: true,
         ..spec(SELF_CHECK)
@@ -44,10 +45,8 @@ fn a_waiting_guest_goes_on_as_the_one_whose_memory_and_state_it_gets() {
         from.file().read_exact_at(&mut bytes, offset).unwrap();
         to.file().write_all_at(&bytes, offset).unwrap();
     }
-    target
-        .guest
-        .take_state(&source.guest.save().unwrap())
-        .unwrap();
+    let state = source.guest.save().unwrap();
+    target.guest.take_state(&state).unwrap();
     drop(source);
     target.guest.resume().unwrap();
     for _ in 0..3 {
@@ -59,11 +58,9 @@ fn a_waiting_guest_goes_on_as_the_one_whose_memory_and_state_it_gets() {
 #[test]
 fn a_guest_keeps_its_cpuid_over_a_reset_on_a_host_that_would_give_it_another() {
     let here = spec("heartbeat=20");
-    let host = Hypervisor::open(ProcessorChoice::Auto)
-        .unwrap()
-        .host_cpu()
-        .unwrap();
-    let elsewhere = godwit_proto::guest::GuestSpec {
+    let hypervisor = Hypervisor::open(ProcessorChoice::Auto).unwrap();
+    let host = hypervisor.host_cpu().unwrap();
+    let elsewhere = GuestSpec {
         cpu_profile: CpuProfile::Baseline(Baseline::of(&[&host]).unwrap()).to_string(),
         ..here.clone()
     };
@@ -132,14 +129,11 @@ fn edit_cpuid(dir: &Path, function: u32, edit: impl FnOnce(&mut CpuidEntry)) {
     let (mut from, mut to) = (RecordReader::new(&state).unwrap(), RecordWriter::new());
     let mut vcpu: VcpuState = from.one().unwrap();
     let mut leaves = vcpu.cpuid.iter_mut();
-    edit(
-        leaves
-            .find(|leaf| (leaf.function, leaf.index) == (function, 0))
-            .unwrap(),
-    );
+    let leaf = leaves.find(|leaf| (leaf.function, leaf.index) == (function, 0));
+    edit(leaf.unwrap());
     to.push(&vcpu).unwrap();
     for copy in [
-        copy::<godwit_proto::guest::GuestSpec>,
+        copy::<GuestSpec>,
         copy::<memory::MemoryLayout>,
         copy::<memory::SnapshotMemory>,
         copy::<irqchip::IrqchipState>,
@@ -207,9 +201,9 @@ fn the_state_of_another_machine_is_refused() {
     let source = Running::build(&spec(""));
     let state = source.guest.save().unwrap();
     for change in [
-        |s: &mut godwit_proto::guest::GuestSpec| s.vcpus = 2,
-        |s: &mut godwit_proto::guest::GuestSpec| s.memory.size_bytes = 32 << 20,
-        |s: &mut godwit_proto::guest::GuestSpec| s.rng = true,
+        |s: &mut GuestSpec| s.vcpus = 2,
+        |s: &mut GuestSpec| s.memory.size_bytes = 32 << 20,
+        |s: &mut GuestSpec| s.rng = true,
     ] {
         let mut other = spec("");
         change(&mut other);
@@ -235,17 +229,22 @@ fn a_guest_runs_while_its_memory_follows_and_is_not_reset_before_it_is_there() {
         return godwit_testkit::skipped!("no userfaultfd: {error}");
     }
     let memory = target.guest.await_memory([(0, pages)], tell).unwrap();
-    let server = std::thread::spawn({
+    let install = {
         let memory = memory.clone();
+        move |number: u64| {
+            let (mut page, offset) = ([0; PAGE], number * PAGE as u64);
+            from.file().read_exact_at(&mut page, offset).unwrap();
+            memory.install(number, &page, |_, _| {}).unwrap();
+        }
+    };
+    let server = std::thread::spawn({
+        let install = install.clone();
         move || {
-            let mut page = [0; PAGE];
             for arrival in faults {
                 let Arrival::Fault(number) = arrival else {
                     panic!("{arrival:?}");
                 };
-                let offset = number * PAGE as u64;
-                from.file().read_exact_at(&mut page, offset).unwrap();
-                memory.install(number, &page, |_, _| {}).unwrap();
+                install(number);
             }
         }
     });
@@ -256,27 +255,15 @@ fn a_guest_runs_while_its_memory_follows_and_is_not_reset_before_it_is_there() {
         assert_eq!(target.report("check id=", "wrong"), 0);
         assert_eq!(target.report("regs id=", "wrong"), 0);
     }
+    let never = std::env::temp_dir().join("godwit-never-written");
     for refused in [
         target.guest.reset().unwrap_err(),
-        target
-            .guest
-            .snapshot(&std::env::temp_dir().join("godwit-never-written"))
-            .unwrap_err(),
+        target.guest.snapshot(&never).unwrap_err(),
     ] {
         assert_eq!(refused.code(), ErrorCode::WrongState, "{refused}");
     }
     // The remaining pages; installed ones keep their content.
-    let mut page = [0; PAGE];
-    for number in 0..pages {
-        let offset = number * PAGE as u64;
-        source
-            .guest
-            .ram()
-            .file()
-            .read_exact_at(&mut page, offset)
-            .unwrap();
-        memory.install(number, &page, |_, _| {}).unwrap();
-    }
+    (0..pages).for_each(&install);
     target.guest.memory_arrived();
     server.join().unwrap();
     assert_eq!(target.report("check id=", "wrong"), 0);

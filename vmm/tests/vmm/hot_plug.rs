@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::path::Path;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use godwit_proto::device::DiskBus::Virtio;
 use godwit_proto::guest::{DiskSpec, GuestSpec, HugePages, NetSpec};
@@ -77,9 +77,9 @@ impl Running {
         self.guest.plug_disk((slot, Virtio), disk, None).unwrap();
     }
 
-    fn save_to(self, dir: &Path) {
+    fn restored_from(self, dir: &Path) -> Self {
         self.guest.pause().unwrap();
-        self.guest.snapshot(dir).unwrap();
+        self.through_snapshot(dir, false)
     }
 
     /// Waits until the guest has flushed more writes to the disk in `SLOT`, and returns the last one.
@@ -151,24 +151,13 @@ fn a_disk_is_added_grown_removed_and_added_again_with_all_its_writes() {
     vm.await_flush();
 
     let other = disk(dir.path(), "other");
-    assert!(
-        vm.guest.plug_disk((SLOT, Virtio), other, None).is_err(),
-        "a taken slot"
-    );
-    assert!(
-        vm.guest
-            .plug_disk((SLOT + 1, Virtio), data.clone(), None)
-            .is_err(),
-        "a taken ID"
-    );
-    assert!(
-        vm.guest.unplug("data").is_err(),
-        "the guest has not ejected it"
-    );
-    assert!(
-        vm.guest.grow_disk("data", 2 * MIB).is_err(),
-        "the file has not grown"
-    );
+    let plug = |slot, disk| vm.guest.plug_disk((slot, Virtio), disk, None);
+    plug(SLOT, other).expect_err("a taken slot");
+    plug(SLOT + 1, data.clone()).expect_err("a taken ID");
+    let removed = vm.guest.unplug("data");
+    removed.expect_err("the guest has not ejected it");
+    let grown = vm.guest.grow_disk("data", 2 * MIB);
+    grown.expect_err("the file has not grown");
     assert_eq!(vm.guest.hardware_status().devices, ["data"]);
 
     set_len(&data, 2 * MIB);
@@ -256,8 +245,7 @@ fn vcpus_and_memory_come_and_go_also_across_a_restore() {
     vm.guest.request_memory(BOOT_MEMORY + 32 * MIB);
     vm.await_memory(32 * MIB);
 
-    vm.save_to(&dir.path().join("snapshot"));
-    let mut vm = Running::resume_from(&dir.path().join("snapshot"), false);
+    let mut vm = vm.restored_from(&dir.path().join("snapshot"));
     assert_eq!(vm.guest.hardware_status().vcpus, 3);
     vm.await_memory(32 * MIB);
 
@@ -347,11 +335,8 @@ fn a_reset_completes_the_removals_that_the_guest_has_ignored() {
     vm.guest.remove_ejected_vcpus().unwrap();
     assert_eq!(vm.guest.hardware_status().vcpus, 2);
     vm.await_flush();
-    assert!(
-        vm.log[boot..]
-            .iter()
-            .all(|line| !line.contains("serial=gone"))
-    );
+    let mut log = vm.log[boot..].iter();
+    assert!(log.all(|line| !line.contains("serial=gone")));
 }
 
 #[test]
@@ -377,7 +362,9 @@ fn a_restored_disk_may_have_grown_but_not_shrunk() {
     let mut vm = Running::start(&pluggable(""));
     vm.plug(SLOT, data.clone());
     vm.await_flush();
-    vm.save_to(&snapshot);
+    vm.guest.pause().unwrap();
+    vm.guest.snapshot(&snapshot).unwrap();
+    drop(vm);
 
     set_len(&data, MIB / 2);
     let restored = restore(&snapshot, false, Attachments::default());
@@ -405,8 +392,7 @@ fn reported_pages_return_to_the_host_and_the_others_stay_intact() {
                 [16 * MIB, 0]
             );
         }
-        vm.save_to(&dir.path().join(generation));
-        vm = Running::resume_from(&dir.path().join(generation), false);
+        vm = vm.restored_from(&dir.path().join(generation));
     }
 
     // The guest reads one page of each reported range, which would bring a whole huge page back.
@@ -427,8 +413,7 @@ fn a_watchdog_without_pings_resets_the_guest_and_a_panic_is_counted() {
     vm.guest.forget_reported(1, 0);
     assert_eq!(vm.counter(DeviceStats::PANICS), 0);
 
-    vm.save_to(&dir.path().join("snapshot"));
-    let mut vm = Running::resume_from(&dir.path().join("snapshot"), false);
+    let mut vm = vm.restored_from(&dir.path().join("snapshot"));
     assert_eq!(vm.event(), GuestEvent::Reset);
     assert_eq!(vm.counter(DeviceStats::WATCHDOG_RESETS), 1);
     vm.guest.reset().unwrap();
@@ -443,8 +428,7 @@ fn checkpoints_do_not_stop_the_watchdog() {
     vm.guest.output().hold(Box::new(|| ()));
     let event = (0..50).find_map(|_| {
         vm.guest.checkpoint(|| ()).unwrap();
-        vm.guest
-            .wait(Some(Instant::now() + Duration::from_millis(550)))
+        vm.wait_ms(550)
     });
     assert_eq!(event, Some(GuestEvent::Reset));
 }
@@ -453,16 +437,12 @@ fn checkpoints_do_not_stop_the_watchdog() {
 fn a_held_guest_does_not_trip_its_watchdog() {
     let mut vm = Running::start(&pluggable("watchdog=2"));
     vm.expect("watchdog started ");
-    let wait = |vm: &Running, ms| {
-        vm.guest
-            .wait(Some(Instant::now() + Duration::from_millis(ms)))
-    };
     vm.guest.hold(true);
-    assert_eq!(wait(&vm, 300), None);
+    assert_eq!(vm.wait_ms(300), None);
     vm.drain();
-    assert_eq!(wait(&vm, 2800), None);
+    assert_eq!(vm.wait_ms(2800), None);
     assert_eq!(vm.drain(), [""; 0]);
     vm.guest.hold(false);
-    assert_eq!(wait(&vm, 600), None);
+    assert_eq!(vm.wait_ms(600), None);
     vm.expect("heartbeat ");
 }

@@ -1,12 +1,17 @@
 //! A guest from power-on to power-off, on KVM if this host has it.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use godwit_testkit::{Load, claim, stays_true};
 use godwit_vmm::guest::{Guest, GuestEvent};
 use godwit_vmm::processor::{Hypervisor, ProcessorChoice};
 
 use crate::support::{Running, field, on, spec};
+
+fn assert_silent(guest: &mut Running, ms: u64) {
+    let period = Duration::from_millis(ms);
+    stays_true(period, "the guest is silent", || guest.drain().is_empty());
+}
 
 #[test]
 fn the_built_in_guest_beats() {
@@ -40,9 +45,7 @@ fn a_paused_guest_is_silent_and_goes_on_where_it_was() {
     let before = guest.line("heartbeat ");
     guest.guest.pause().unwrap();
     guest.drain();
-    stays_true(Duration::from_millis(300), "the guest is silent", || {
-        guest.drain().is_empty()
-    });
+    assert_silent(&mut guest, 300);
     guest.guest.resume().unwrap();
     let after = guest.line("heartbeat ");
     assert!(field(&after, "seq") > field(&before, "seq"));
@@ -61,15 +64,11 @@ fn a_guest_behind_its_fence_does_nothing_until_it_is_set_anew() {
     // Output that the guest started before the fence was closed.
     std::thread::sleep(Duration::from_millis(200));
     guest.drain();
-    stays_true(Duration::from_millis(300), "the guest is silent", || {
-        guest.drain().is_empty()
-    });
+    assert_silent(&mut guest, 300);
     // The guest can be paused behind the fence, and resuming it has no effect.
     guest.guest.pause().unwrap();
     guest.guest.resume().unwrap();
-    stays_true(Duration::from_millis(200), "the guest is silent", || {
-        guest.drain().is_empty()
-    });
+    assert_silent(&mut guest, 200);
     guest.guest.fence().set(None);
     let after = guest.line("heartbeat ");
     assert!(field(&after, "seq") > field(&before, "seq"));
@@ -78,12 +77,7 @@ fn a_guest_behind_its_fence_does_nothing_until_it_is_set_anew() {
 #[test]
 fn waiting_ends_at_the_deadline_and_when_interrupted() {
     let guest = Running::start(&spec(""));
-    assert_eq!(
-        guest
-            .guest
-            .wait(Some(Instant::now() + Duration::from_millis(50))),
-        None
-    );
+    assert_eq!(guest.wait_ms(50), None);
     guest.guest.interrupt();
     assert_eq!(guest.guest.wait(None), None);
 }

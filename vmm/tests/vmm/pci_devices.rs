@@ -47,9 +47,7 @@ fn a_device_at_work_goes_on_after_a_snapshot_is_restored() {
         std::thread::sleep(Duration::from_millis(10));
         guest.guest.pause().unwrap();
         assert!(guest.drain().iter().all(|line| !line.starts_with("rng ")));
-        guest.guest.snapshot(&snapshot).unwrap();
-        drop(guest);
-        guest = Running::resume_from(&snapshot, false);
+        guest = guest.through_snapshot(&snapshot, false);
     }
     let line = guest.line("rng ");
     assert!(line.contains("check=ok"), "{line}");
@@ -84,9 +82,7 @@ fn a_guest_finds_its_devices_in_slots_with_gaps_also_after_a_restore() {
         let saved: Vec<PciDeviceState> = RecordReader::new(&state).unwrap().many().unwrap();
         let saved = saved.iter().map(|d| (d.slot, d.transport.device_type));
         assert_eq!(saved.collect::<Vec<_>>(), [(1, 4), (7, 2), (31, 2)]);
-        guest.guest.snapshot(&path(generation)).unwrap();
-        drop(guest);
-        guest = Running::resume_from(&path(generation), false);
+        guest = guest.through_snapshot(&path(generation), false);
     }
     // The guest writes to the first disk that it finds on the bus.
     let is_written = |id| {

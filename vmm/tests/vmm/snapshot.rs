@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use godwit_proto::codes::ErrorCode;
-use godwit_proto::guest::DiskSpec;
+use godwit_proto::guest::{DiskSpec, GuestSpec};
 use godwit_proto::record::RecordReader;
 use godwit_proto::state::clock::ClockState;
 use godwit_vmm::guest::{
@@ -24,11 +24,8 @@ fn assert_healthy(guest: &mut Running, rounds: usize) {
         assert_eq!(guest.report("regs id=", "wrong"), 0);
         guest.line("heartbeat ");
     }
-    assert!(
-        !guest.log.iter().any(|l| l.contains(" wrong ")),
-        "{:#?}",
-        guest.log
-    );
+    let is_wrong = guest.log.iter().any(|l| l.contains(" wrong "));
+    assert!(!is_wrong, "{:#?}", guest.log);
 }
 
 #[test]
@@ -36,7 +33,7 @@ fn a_restored_guest_goes_on_where_it_was() {
     for vcpus in [1, 2] {
         for lazy in [false, true] {
             let begin = Instant::now();
-            let mut original = Running::start(&godwit_proto::guest::GuestSpec {
+            let mut original = Running::start(&GuestSpec {
                 vcpus,
                 ..spec(SELF_CHECK)
             });
@@ -47,13 +44,9 @@ fn a_restored_guest_goes_on_where_it_was() {
             let report = original.guest.snapshot(&dir).unwrap();
             assert!(report.bytes_written > 8 << 20);
             original.drain();
-            let last = original
-                .log
-                .iter()
-                .rev()
-                .find(|line| line.starts_with("heartbeat "))
-                .expect("it has beaten")
-                .clone();
+            let mut log = original.log.iter();
+            let last = log.rfind(|line| line.starts_with("heartbeat "));
+            let last = last.expect("it has beaten").clone();
             let partial = original.replace_partial_line(Vec::new());
             drop(original);
 
@@ -63,16 +56,10 @@ fn a_restored_guest_goes_on_where_it_was() {
             // The first heartbeat may have read the clock before the pause.
             for count in [1, 2] {
                 let beat = restored.line("heartbeat ");
-                assert_eq!(
-                    field(&beat, "seq"),
-                    field(&last, "seq") + count,
-                    "{last} then {beat}"
-                );
-                let step = field(&beat, "time_ns") - field(&last, "time_ns");
-                assert!(
-                    Duration::from_nanos(step) <= begin.elapsed(),
-                    "{last} then {beat}"
-                );
+                let step = |key| field(&beat, key) - field(&last, key);
+                assert_eq!(step("seq"), count, "{last} then {beat}");
+                let passed = Duration::from_nanos(step("time_ns"));
+                assert!(passed <= begin.elapsed(), "{last} then {beat}");
             }
             assert_healthy(&mut restored, 3);
         }
@@ -145,9 +132,7 @@ fn a_chain_of_ten_restores_stays_healthy() {
     for turn in 0..10 {
         assert_healthy(&mut guest, 1);
         let dir = place.path().join(turn.to_string());
-        guest.guest.snapshot(&dir).unwrap();
-        drop(guest);
-        guest = Running::resume_from(&dir, turn % 2 == 0);
+        guest = guest.through_snapshot(&dir, turn % 2 == 0);
     }
     assert_healthy(&mut guest, 1);
 }
@@ -155,13 +140,11 @@ fn a_chain_of_ten_restores_stays_healthy() {
 #[test]
 fn no_disk_write_is_lost_or_repeated_over_a_restore() {
     let place = tempfile::tempdir().unwrap();
-    let path = place.path().join("disk");
-    fs::File::create(&path).unwrap().set_len(32 << 20).unwrap();
     let mut config = spec("every=50 blk=size:4M,flush:7 blk=1,size:4M,poll:on");
-    let other = place.path().join("other");
-    fs::File::create(&other).unwrap().set_len(32 << 20).unwrap();
     config.vcpus = 2;
-    for (id, path) in [("a", &path), ("b", &other)] {
+    for id in ["a", "b"] {
+        let path = place.path().join(id);
+        fs::File::create(&path).unwrap().set_len(32 << 20).unwrap();
         config.disks.push(DiskSpec {
             queues: (id == "a").then_some(4),
             ..disk(id, path)
@@ -174,9 +157,7 @@ fn no_disk_write_is_lost_or_repeated_over_a_restore() {
         }
         let dir = place.path().join(turn.to_string());
         guest.guest.pause().unwrap();
-        guest.guest.snapshot(&dir).unwrap();
-        drop(guest);
-        guest = Running::resume_from(&dir, true);
+        guest = guest.through_snapshot(&dir, true);
     }
     let line = guest.line("blk writes=");
     assert!(field(&line, "writes") > 0);
@@ -185,12 +166,7 @@ fn no_disk_write_is_lost_or_repeated_over_a_restore() {
 #[test]
 fn a_restored_guest_can_be_reset() {
     let place = tempfile::tempdir().unwrap();
-    let dir = place.path().join("s");
-    let mut guest = Running::start(&spec("heartbeat=20"));
-    guest.line("heartbeat ");
-    guest.guest.snapshot(&dir).unwrap();
-    drop(guest);
-    let mut restored = Running::resume_from(&dir, true);
+    let mut restored = Running::resume_from(&snapshot_in(place.path()), true);
     restored.line("heartbeat ");
     restored.guest.reset().unwrap();
     restored.line("godwit-payload ");
@@ -207,10 +183,8 @@ fn snapshot_in(place: &Path) -> std::path::PathBuf {
 }
 
 fn refused(dir: &Path, lazy: bool) -> GuestError {
-    match restore(dir, lazy, Attachments::default()) {
-        Ok(_) => panic!("a damaged snapshot was restored"),
-        Err(error) => error,
-    }
+    let restored = restore(dir, lazy, Attachments::default());
+    restored.err().expect("a damaged snapshot is refused")
 }
 
 fn copy(from: &Path, to: &Path) {
@@ -235,12 +209,8 @@ fn a_snapshot_that_is_cut_short_is_refused() {
     ] {
         let bad = place.path().join(format!("{file}-{len}"));
         copy(&good, &bad);
-        fs::OpenOptions::new()
-            .write(true)
-            .open(bad.join(file))
-            .unwrap()
-            .set_len(len)
-            .unwrap();
+        let opened = fs::File::options().write(true).open(bad.join(file));
+        opened.unwrap().set_len(len).unwrap();
         let error = refused(&bad, true);
         assert_eq!(
             error.code(),
@@ -272,11 +242,9 @@ fn a_flipped_bit_of_the_state_is_refused() {
 }
 
 fn damage_memory(dir: &Path, at: u64) {
-    let file = fs::OpenOptions::new()
-        .read(true)
-        .write(true)
-        .open(dir.join("memory"))
-        .unwrap();
+    let path = dir.join("memory");
+    let file = fs::File::options().read(true).write(true).open(path);
+    let file = file.unwrap();
     let mut byte = [0];
     file.read_exact_at(&mut byte, at).unwrap();
     file.write_all_at(&[byte[0] ^ 0x80], at).unwrap();
@@ -338,10 +306,8 @@ fn a_snapshot_never_overwrites_and_leaves_nothing_when_it_fails() {
     fs::create_dir(&taken).unwrap();
     let error = guest.guest.snapshot(&taken).unwrap_err();
     assert_eq!(error.code(), ErrorCode::SnapshotWrite);
-    let error = guest
-        .guest
-        .snapshot(&place.path().join("no/such/place"))
-        .unwrap_err();
+    let nowhere = place.path().join("no/such/place");
+    let error = guest.guest.snapshot(&nowhere).unwrap_err();
     assert_eq!(error.code(), ErrorCode::SnapshotWrite);
     assert_eq!(fs::read_dir(place.path()).unwrap().count(), 1);
     guest.guest.pause().expect("it still runs");

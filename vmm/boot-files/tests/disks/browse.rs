@@ -8,15 +8,13 @@ use crate::{Memory, image};
 
 /// The events and the error, as text.
 fn extract(disk: &[u8], path: &str, partition: Option<u32>) -> String {
-    let (request, mut seen) = (
-        Request {
-            path,
-            disk: None,
-            partition,
-            content: true,
-        },
-        Vec::new(),
-    );
+    let request = Request {
+        path,
+        disk: None,
+        partition,
+        content: true,
+    };
+    let mut seen = Vec::new();
     let result = read(&[("d", &Memory(disk))], &request, &mut |event| {
         seen.push(match event {
             Event::Source { journal, .. } => format!("{journal:?}"),
@@ -44,14 +42,8 @@ fn a_path_is_found_through_links_and_mount_points() {
     let Some(root) = image::ext(files, &["-t", "ext4"], "4M") else {
         return;
     };
-    let disk = image::gpt(
-        &[
-            image::fat(&[("/b/c", b"two"), ("/a", b"one")]),
-            root,
-            b"LUKS\xba\xbe".to_vec(),
-        ],
-        512,
-    );
+    let data = image::fat(&[("/b/c", b"two"), ("/a", b"one")]);
+    let disk = image::gpt(&[data, root, b"LUKS\xba\xbe".to_vec()], 512);
     for (path, partition, expected) in [
         ("/link", None, "Clean 0:data 1:a one 1:b 2:c two"),
         ("/link/a", Some(2), "Clean 0:a hidden"),
@@ -96,11 +88,8 @@ fn a_needed_recovery_and_a_directory_cycle_are_reported() {
     ] {
         fs::write(&file, &disk).unwrap();
         for command in commands {
-            image::run(
-                "debugfs",
-                &["-w", "-R", command, file.path().to_str().unwrap()],
-            )
-            .unwrap();
+            let path = file.path().to_str().unwrap();
+            image::run("debugfs", &["-w", "-R", command, path]).unwrap();
         }
         let found = extract(&fs::read(&file).unwrap(), "/d", None);
         assert!(found.contains(expected), "{commands:?}: {found}");

@@ -26,13 +26,11 @@ fn the_first_boot_program_is_found_by_its_files() {
     ];
     for (count, uses_netplan) in [(4, false), (5, true), (6, false)] {
         let configs = [main, early, late].map(String::from).into();
-        assert_eq!(
-            found(&files[..count]),
-            Some(Agent::CloudInit {
-                configs,
-                uses_netplan
-            })
-        );
+        let expected = Agent::CloudInit {
+            configs,
+            uses_netplan,
+        };
+        assert_eq!(found(&files[..count]), Some(expected));
     }
     assert!(matches!(
         found(&["etc/tiny-cloud.conf"]),

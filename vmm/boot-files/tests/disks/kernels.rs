@@ -35,10 +35,7 @@ fn kernel_and_initial_ram_disk_together_have_a_limit() {
     let config = b"menuentry L { linux /k\n initrd /i }";
     let kernel = kernel("");
     let image = fat(&[("grub/grub.cfg", config), ("k", &kernel), ("i", &[1; 100])]);
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("disk");
-    std::fs::write(&path, image).unwrap();
-    let disk = std::fs::File::open(path).unwrap();
+    let disk = crate::Memory(&image);
     let within = |files_bytes| find(&disk, &Limits { files_bytes });
     assert!(within(0x400 + 100).is_ok());
     let error = within(0x400 + 99).unwrap_err();

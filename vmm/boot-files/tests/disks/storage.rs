@@ -22,19 +22,13 @@ fn each_kind_of_ext_is_read() {
         ("/boot/vmlinuz", &kernel),
         ("/boot/initrd.img", &initrd),
     ];
+    let old = "^extent,^metadata_csum,^64bit";
     let kinds: [&[&str]; 5] = [
         &["-t", "ext4"],
         &["-t", "ext4", "-b", "1024", "-O", "^64bit"],
         &["-t", "ext3", "-b", "1024"],
         &["-t", "ext2", "-b", "4096"],
-        &[
-            "-t",
-            "ext4",
-            "-b",
-            "1024",
-            "-O",
-            "^extent,^metadata_csum,^64bit",
-        ],
+        &["-t", "ext4", "-b", "1024", "-O", old],
     ];
     for kind in kinds {
         let Some(image) = ext(&files, kind, "12M") else {
@@ -59,12 +53,8 @@ fn ext4_with_meta_bg_is_read() {
     let contents: Vec<_> = (0..300).map(|n| format!("{n:04}")).collect();
     let kernel = kernel("meta_bg");
     let mut files = vec![("/grub/grub.cfg", menu.as_bytes()), ("/k", &kernel[..])];
-    files.extend(
-        names
-            .iter()
-            .zip(&contents)
-            .map(|(name, text)| (name.as_str(), text.as_bytes())),
-    );
+    let pairs = names.iter().zip(&contents);
+    files.extend(pairs.map(|(name, text)| (name.as_str(), text.as_bytes())));
     let folder = tempfile::tempdir().unwrap();
     let (root, image) = (folder.path().join("root"), folder.path().join("image"));
     lay_out(&root, &files);
@@ -205,6 +195,7 @@ fn what_only_the_journal_has_counts() {
     let path = |name: &str| folder.path().join(name).to_str().unwrap().to_owned();
     let (image, block, commands) = (path("image"), path("block"), path("commands"));
     let debugfs = |arguments: &[&str]| run("debugfs", &[arguments, &[&image]].concat());
+    let booted = || mark(&find_in(&fs::read(&image).unwrap()).unwrap()).to_owned();
     for features in ["metadata_csum,64bit", "^metadata_csum,^64bit"] {
         let kind = ["-t", "ext4", "-b", "4096", "-O", features];
         let Some(bytes) = ext(&files, &kind, "24M") else {
@@ -222,20 +213,12 @@ fn what_only_the_journal_has_counts() {
         let write = format!("journal_open\njournal_write -b {place} {block}\njournal_close\n");
         fs::write(&commands, &write).unwrap();
         debugfs(&["-w", "-f", &commands]);
-        assert_eq!(
-            mark(&find_in(&fs::read(&image).unwrap()).unwrap()),
-            "new",
-            "{features}"
-        );
+        assert_eq!(booted(), "new", "{features}");
         // A block that was revoked later is no longer the journal's.
         let revoke = format!("journal_open\njournal_write -r {place}\njournal_close\n");
         fs::write(&commands, revoke).unwrap();
         debugfs(&["-w", "-f", &commands]);
-        assert_eq!(
-            mark(&find_in(&fs::read(&image).unwrap()).unwrap()),
-            "old",
-            "{features}"
-        );
+        assert_eq!(booted(), "old", "{features}");
     }
 }
 
@@ -248,13 +231,9 @@ fn xfs_is_read() {
     fs::write(path("initrd"), &initrd).unwrap();
     fs::write(path("menu"), MENU).unwrap();
     // Enough names for a folder of several blocks.
+    let menu = path("menu");
     let many: String = (0..600)
-        .map(|number| {
-            format!(
-                "a-long-name-that-fills-the-folder-{number} ---644 0 0 {}\n",
-                path("menu")
-            )
-        })
+        .map(|number| format!("a-long-name-that-fills-the-folder-{number} ---644 0 0 {menu}\n"))
         .collect();
     let target = format!("{}usr/kernel", "../".repeat(100));
     let content = format!(

@@ -7,7 +7,7 @@ use std::process::Command;
 use vm_memory::GuestMemoryMmap;
 
 use super::*;
-use crate::testing::TestMemory;
+use crate::testing::{TestMemory, named_nic};
 
 struct Tables {
     memory: GuestMemory,
@@ -254,17 +254,8 @@ fn the_acpi_compiler_reads_every_table_and_compiles_the_dsdt_again_without_compl
 
 #[test]
 fn a_pc_has_interrupt_routes_slot_numbers_and_a_root_for_each_named_bus() {
-    use godwit_proto::device::{Connection, Device, DeviceKind};
-    let nics =
-        [(2, "ens192"), (3, "enp6s18"), (4, "enp6s19"), (5, "enp1s0")].map(|(slot, name)| Device {
-            slot,
-            kind: DeviceKind::Nic,
-            id: name.into(),
-            connection: Connection {
-                name: name.parse().ok(),
-                ..Connection::default()
-            },
-        });
+    let nics = [(2, "ens192"), (3, "enp6s18"), (4, "enp6s19"), (5, "enp1s0")];
+    let nics = nics.map(|(slot, name)| named_nic(slot, name));
     let mut machine = Machine::from(1);
     machine.pc.machine = godwit_proto::pc::MachineType::Pc;
     (machine.pci, machine.ram_end, machine.has_hot_plug) =
@@ -293,10 +284,8 @@ fn a_pc_has_interrupt_routes_slot_numbers_and_a_root_for_each_named_bus() {
 
 /// Runs the script as firmware does, with the tables at `base`; returns tables and RSDP.
 fn linked(vcpus: u32, base: u64) -> (Vec<u8>, Vec<u8>) {
-    let [script, tables, rsdp] = loader::files(vcpus, Platform::Q35)
-        .unwrap()
-        .try_into()
-        .unwrap();
+    let files = loader::files(vcpus, Platform::Q35).unwrap();
+    let [script, tables, rsdp] = files.try_into().unwrap();
     let mut files = [tables, rsdp];
     for command in script.1.chunks(128) {
         let name = |at: usize| {

@@ -1,6 +1,5 @@
 //! Runs the first instructions of loaded kernels.
 
-use std::io::Write;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
@@ -11,7 +10,8 @@ use crate::devices::firmware::VariableFlash;
 use crate::memory::layout::Platform;
 use crate::memory::{GuestRam, HugePages};
 use crate::processor::{DirtyTracking, Hypervisor, ProcessorChoice};
-use crate::vcpu::{Exit, Outside};
+use crate::testing::outside;
+use crate::vcpu::Exit;
 
 /// `mov ax, 0x18; mov ds, ax; push rax; pop rax; mov dx, 0x3f8`: uses the GDT and the stack, and
 /// selects the port. The bytes are the same in 32- and 64-bit code.
@@ -40,15 +40,9 @@ impl BusDevice for Port {
 fn first_words(hypervisor: &Hypervisor, kernel: &[u8]) -> Vec<u8> {
     let size = 64 << 20;
     let ram = GuestRam::allocate(size, HugePages::None).unwrap();
-    let entry = load(
-        ram.memory(),
-        &ram_ranges(size),
-        KernelSource::Bytes(kernel),
-        None,
-        &Cmdline::new("").unwrap(),
-        None,
-    )
-    .unwrap();
+    let (source, cmdline) = (KernelSource::Bytes(kernel), Cmdline::new("").unwrap());
+    let ranges = ram_ranges(size);
+    let entry = load(ram.memory(), &ranges, source, None, &cmdline, None).unwrap();
     first_written(hypervisor, &ram, &entry)
 }
 
@@ -69,13 +63,7 @@ fn first_written(hypervisor: &Hypervisor, ram: &GuestRam, entry: &Entry) -> Vec<
     });
     let mut pio = Bus::new();
     pio.insert(0x3f8, 4, port.clone()).unwrap();
-    let outside = Arc::new(Outside {
-        pio,
-        mmio: Bus::new(),
-        fence: Arc::default(),
-        yield_requested,
-    });
-    let exit = vcpu.run(&outside, &AtomicU64::new(0));
+    let exit = vcpu.run(&outside(pio, yield_requested), &AtomicU64::new(0));
     assert_eq!(exit, Exit::Served, "{}", vcpu.registers().unwrap());
     let written = port.written.lock().unwrap();
     written.clone()
@@ -116,8 +104,7 @@ fn firmware_runs_from_the_reset_vector_and_finds_its_image_there() {
     for choice in [ProcessorChoice::Auto, ProcessorChoice::Software] {
         let size = 128 << 20;
         let ram = GuestRam::for_platform(Platform::Q35, size, HugePages::None).unwrap();
-        let mut file = tempfile::tempfile().unwrap();
-        file.write_all(&image).unwrap();
+        let mut file = file_of(&image);
         let entry =
             firmware::load(ram.memory(), &VariableFlash::new(None), &mut file, None).unwrap();
         let hypervisor = Hypervisor::open(choice).unwrap();
@@ -133,8 +120,7 @@ fn files_that_are_no_firmware_are_refused_by_name() {
         let mut image = vec![0; len];
         let end = (40 + signature.len()).min(len);
         image[40.min(len)..end].copy_from_slice(&signature[..end - 40.min(len)]);
-        let mut file = tempfile::tempfile().unwrap();
-        file.write_all(&image).unwrap();
+        let mut file = file_of(&image);
         let error =
             firmware::load(ram.memory(), &VariableFlash::new(None), &mut file, None).unwrap_err();
         assert_eq!(error.part(), Some(Part::Firmware));

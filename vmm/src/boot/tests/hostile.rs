@@ -1,5 +1,6 @@
 //! Images, initrds and command lines that must be refused, each with cause and fix.
 
+use linux_loader::bootparam::setup_header;
 use proptest::prelude::*;
 
 use super::*;
@@ -7,6 +8,25 @@ use crate::opened::OpenedFiles;
 
 fn refused(kernel: &[u8]) -> String {
     refusal(Guest::new(64 << 20).load(kernel))
+}
+
+#[track_caller]
+fn assert_refused(kernel: &[u8], complaint: &str) {
+    let text = refused(kernel);
+    assert!(text.contains(complaint), "{text}");
+}
+
+/// As [`assert_refused`], for the small ELF after a `change`.
+#[track_caller]
+fn elf_refused(complaint: &str, change: impl FnOnce(&mut Elf)) {
+    let mut elf = Elf::small();
+    change(&mut elf);
+    assert_refused(&elf.bytes(), complaint);
+}
+
+#[track_caller]
+fn bzimage_refused(complaint: &str, change: impl FnOnce(&mut setup_header)) {
+    assert_refused(&bzimage_with(change), complaint);
 }
 
 #[test]
@@ -62,18 +82,11 @@ fn a_pipe_is_refused_without_waiting_for_a_writer() {
 
 #[test]
 fn an_elf_for_another_machine_is_named() {
-    let mut elf = Elf::small();
-    elf.header.e_machine = 183;
-    assert!(refused(&elf.bytes()).contains("an ELF for machine 183"));
-    let mut elf = Elf::small();
-    elf.header.e_ident[4] = 1;
-    assert!(refused(&elf.bytes()).contains("a 32-bit ELF"));
-    let mut elf = Elf::small();
-    elf.header.e_ident[5] = 2;
-    assert!(refused(&elf.bytes()).contains("a big-endian ELF"));
-    let mut elf = Elf::small();
-    elf.programs[0].p_type = 3;
-    assert!(refused(&elf.bytes()).contains("a dynamically linked executable"));
+    elf_refused("an ELF for machine 183", |elf| elf.header.e_machine = 183);
+    elf_refused("a 32-bit ELF", |elf| elf.header.e_ident[4] = 1);
+    elf_refused("a big-endian ELF", |elf| elf.header.e_ident[5] = 2);
+    let linked = "a dynamically linked executable";
+    elf_refused(linked, |elf| elf.programs[0].p_type = 3);
 }
 
 #[test]
@@ -129,54 +142,36 @@ fn a_segment_in_the_pci_hole_is_refused_though_ram_lies_on_both_sides() {
 
 #[test]
 fn elf_headers_that_contradict_themselves_are_refused() {
-    let elf = |change: fn(&mut Elf)| {
-        let mut elf = Elf::small();
-        change(&mut elf);
-        refused(&elf.bytes())
-    };
-    let text = elf(|elf| elf.programs[0].p_memsz = 4095);
-    assert!(text.contains("larger in the file"), "{text}");
-    let text = elf(|elf| elf.programs[0].p_offset = u64::MAX - 5000);
-    assert!(text.contains("truncated"), "{text}");
-    let text = elf(|elf| elf.header.e_phoff = u64::MAX - 8);
-    assert!(text.contains("truncated"), "{text}");
-    let text = elf(|elf| elf.header.e_phoff = 8);
-    assert!(text.contains("overlap the ELF header"), "{text}");
-    let text = elf(|elf| elf.header.e_phentsize = 32);
-    assert!(text.contains("unknown size"), "{text}");
-    let text = elf(|elf| elf.programs.clear());
-    assert!(text.contains("no program headers"), "{text}");
-    let text = elf(|elf| elf.programs = vec![elf.programs[0]; 65]);
-    assert!(text.contains("more than 64"), "{text}");
-    let text = elf(|elf| elf.programs.push(elf.programs[0]));
-    assert!(text.contains("overlap"), "{text}");
-    let text = elf(|elf| *elf = elf.clone().notes(&vec![0; 65537]));
-    assert!(text.contains("notes are larger"), "{text}");
-    let text = elf(|elf| *elf = elf.clone().notes(&note(b"Xen\0", 18, &[1, 2])));
-    assert!(text.contains("32-bit address"), "{text}");
-    let text = elf(|elf| *elf = elf.clone().pvh(1 << 32));
-    assert!(text.contains("32-bit address"), "{text}");
+    elf_refused("larger in the file", |elf| elf.programs[0].p_memsz = 4095);
+    let far = u64::MAX - 5000;
+    elf_refused("truncated", |elf| elf.programs[0].p_offset = far);
+    elf_refused("truncated", |elf| elf.header.e_phoff = u64::MAX - 8);
+    elf_refused("overlap the ELF header", |elf| elf.header.e_phoff = 8);
+    elf_refused("unknown size", |elf| elf.header.e_phentsize = 32);
+    elf_refused("no program headers", |elf| elf.programs.clear());
+    let many = vec![Elf::small().programs[0]; 65];
+    elf_refused("more than 64", |elf| elf.programs = many);
+    elf_refused("overlap", |elf| elf.programs.push(elf.programs[0]));
+    let with_notes = |notes: &[u8]| Elf::small().notes(notes).bytes();
+    assert_refused(&with_notes(&vec![0; 65537]), "notes are larger");
+    assert_refused(&with_notes(&note(b"Xen\0", 18, &[1, 2])), "32-bit address");
+    assert_refused(&Elf::small().pvh(1 << 32).bytes(), "32-bit address");
 }
 
 #[test]
 fn an_entry_outside_of_the_loaded_bytes_is_refused() {
+    let outside = "is outside the loaded segments";
     for entry in [0, LOAD - 1, LOAD + 4096, LOAD + 8192, u64::MAX] {
-        let mut elf = Elf::small();
-        elf.header.e_entry = entry;
-        assert!(refused(&elf.bytes()).contains("is outside the loaded segments"));
+        elf_refused(outside, |elf| elf.header.e_entry = entry);
     }
-    let text = refused(&Elf::small().pvh(LOAD + 4096).bytes());
-    assert!(text.contains("is outside the loaded segments"), "{text}");
+    assert_refused(&Elf::small().pvh(LOAD + 4096).bytes(), outside);
 }
 
 #[test]
 fn bzimages_that_cannot_be_entered_in_64_bit_mode_are_refused() {
-    let text = refused(&bzimage_with(|header| header.version = 0x020b));
-    assert!(text.contains("boot protocol 2.11"), "{text}");
-    let text = refused(&bzimage_with(|header| header.xloadflags = 0));
-    assert!(text.contains("no 64-bit entry point"), "{text}");
-    let text = refused(&bzimage_with(|header| header.loadflags = 0));
-    assert!(text.contains("zImage"), "{text}");
+    bzimage_refused("boot protocol 2.11", |header| header.version = 0x020b);
+    bzimage_refused("no 64-bit entry point", |header| header.xloadflags = 0);
+    bzimage_refused("zImage", |header| header.loadflags = 0);
 }
 
 #[test]
@@ -188,19 +183,15 @@ fn bzimages_with_absurd_headers_are_refused() {
             "{text}"
         );
     }
-    let text = refused(&bzimage_with(|header| header.init_size = u32::MAX));
-    assert!(text.contains("give the VM at least 4112 MiB"), "{text}");
-    for kernel_alignment in [0, 3] {
-        let text = refused(&bzimage_with(|header| {
-            header.kernel_alignment = kernel_alignment
-        }));
-        assert!(text.contains("power of two"), "{text}");
+    let more = "give the VM at least 4112 MiB";
+    bzimage_refused(more, |header| header.init_size = u32::MAX);
+    for bytes in [0, 3] {
+        bzimage_refused("power of two", |header| header.kernel_alignment = bytes);
     }
-    let text = refused(&bzimage_with(|header| {
+    bzimage_refused("below 1 MiB", |header| {
         header.relocatable_kernel = 0;
         header.pref_address = 0x1000;
-    }));
-    assert!(text.contains("below 1 MiB"), "{text}");
+    });
 }
 
 #[test]

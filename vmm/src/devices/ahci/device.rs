@@ -1,7 +1,7 @@
 //! The controller as a PCI function.
 
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use godwit_proto::record::Record;
 use godwit_proto::state::ahci::AhciState;
@@ -18,6 +18,7 @@ use crate::devices::pci::{
 use crate::devices::virtio::block::Block;
 use crate::devices::virtio::cdrom::Drive;
 use crate::devices::virtio::worker::{Worker, WorkerControl};
+use crate::locked;
 use crate::memory::GuestMemory;
 
 const ICH9: Identity = Identity {
@@ -86,13 +87,9 @@ impl AhciCdrom {
         }))
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Starts or stops the worker after a `change`.
     fn reconcile(&self, change: impl FnOnce(&mut State)) {
-        let mut state = self.lock();
+        let mut state = locked(&self.state);
         change(&mut state);
         if state.is_paused || !state.pci.is_bus_master() {
             state.worker = None;
@@ -135,7 +132,7 @@ impl AhciCdrom {
     }
 
     fn write_register(&self, bar: usize, offset: u64, value: u32, lanes: u32) {
-        let (state, index) = (self.lock(), self.read_register(IO_BAR, INDEX));
+        let (state, index) = (locked(&self.state), self.read_register(IO_BAR, INDEX));
         let offset = match (bar, offset) {
             (IO_BAR, INDEX) => {
                 let index = (index & !lanes | value) & (MEMORY_BYTES as u32 - 4);
@@ -157,7 +154,7 @@ impl AhciCdrom {
 
 impl PciFunction for AhciCdrom {
     fn read_config(&self, offset: usize, data: &mut [u8]) {
-        self.lock().pci.read_config(offset, data);
+        locked(&self.state).pci.read_config(offset, data);
     }
 
     fn write_config(&self, offset: usize, data: &[u8]) {
@@ -186,7 +183,10 @@ impl PciFunction for AhciCdrom {
     }
 
     fn request_quiesce(&self) {
-        self.lock().worker.iter().for_each(Worker::request_stop);
+        locked(&self.state)
+            .worker
+            .iter()
+            .for_each(Worker::request_stop);
     }
 
     fn quiesce(&self) {
@@ -202,14 +202,14 @@ impl PciFunction for AhciCdrom {
     }
 
     fn park(&self, pause: Pause) {
-        let mut state = self.lock();
+        let mut state = locked(&self.state);
         state.is_paused |= pause == Pause::Full;
         state.is_parked = pause == Pause::Light;
         drop(state.worker.as_ref().map(Worker::park));
     }
 
     fn unpark(&self) {
-        let mut state = self.lock();
+        let mut state = locked(&self.state);
         state.is_parked = false;
         state.worker.iter().for_each(Worker::unpark);
     }
@@ -224,7 +224,7 @@ impl PciFunction for AhciCdrom {
     }
 
     fn save(&self) -> Result<Option<PciDeviceState>, StateError> {
-        let state = self.lock();
+        let state = locked(&self.state);
         if !state.is_paused && !state.is_parked {
             return Err(StateError::Running);
         }
@@ -242,7 +242,7 @@ impl PciFunction for AhciCdrom {
     }
 
     fn restore(&self, saved: &PciDeviceState) -> Result<(), StateError> {
-        let mut state = self.lock();
+        let mut state = locked(&self.state);
         if state.worker.is_some() {
             return Err(StateError::Running);
         }
@@ -264,6 +264,6 @@ impl PciFunction for AhciCdrom {
     }
 
     fn connect(&self) {
-        self.lock().pci.connect();
+        locked(&self.state).pci.connect();
     }
 }

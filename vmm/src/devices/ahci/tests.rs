@@ -25,11 +25,8 @@ impl Host {
     fn with_cd(machine: Machine, cd: &[u8]) -> Self {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, cd).unwrap();
-        let drive = AhciCdrom::new(
-            machine.socket(1),
-            block(file.path()),
-            machine.memory.clone(),
-        );
+        let (socket, memory) = (machine.socket(1), machine.memory.clone());
+        let drive = AhciCdrom::new(socket, block(file.path()), memory);
         machine.root.add(1, drive.unwrap()).unwrap();
         Self(machine)
     }
@@ -67,9 +64,7 @@ impl Host {
     }
 
     fn get(&self, index: usize) -> u32 {
-        let mut bytes = [0; 4];
-        self.0.read(register(index), &mut bytes);
-        u32::from_le_bytes(bytes)
+        u32::from_le_bytes(self.0.load(register(index)))
     }
 
     fn set(&self, index: usize, value: u32) {
@@ -90,10 +85,8 @@ impl Host {
         self.set(COMMAND, START | RECEIVE);
         self.set(EVENTS, u32::MAX);
         let pair = |words: [u64; 2]| words.map(u64::to_le_bytes).concat();
-        self.put(
-            HEADERS + 5 * 32,
-            &pair([(buffers.len() as u64) << 16 | 0x25, TABLE]),
-        );
+        let flags = (buffers.len() as u64) << 16 | 0x25;
+        self.put(HEADERS + 5 * 32, &pair([flags, TABLE]));
         self.put(TABLE, &[0; 0x80]);
         self.put(TABLE, fis);
         self.put(TABLE + 0x40, packet);
@@ -148,11 +141,8 @@ fn each_reset_ends_with_the_signature_of_a_packet_device() {
 fn a_read_that_was_issued_before_a_migration_interrupts_after_it() {
     let source = Host::started();
     source.0.root.quiesce_all();
-    source.issue(
-        &PACKET_DMA,
-        &READ_TWO,
-        &Vec::from_iter((0..2048).map(|index| (DATA + 2 * index, 2))),
-    );
+    let buffers = Vec::from_iter((0..2048).map(|index| (DATA + 2 * index, 2)));
+    source.issue(&PACKET_DMA, &READ_TWO, &buffers);
     let host = source.migrate(|own| assert_eq!(own.registers.port[ISSUED], 1 << 5));
     assert_eq!((host.wait(), host.get(ISSUED)), (REGISTER_FIS, 0));
     assert_eq!(host.bytes(DATA, 4096), content()[2048..6144]);
@@ -195,10 +185,8 @@ fn an_ejected_cd_stays_out_until_the_tray_is_closed() {
 fn the_index_data_pair_follows_its_bar() {
     let host = Host::started();
     let data = |port: u64| {
-        let mut bytes = [0; 4];
         host.0.pio.write(port + 0x10, &0x124u16.to_le_bytes());
-        host.0.pio.read(port + 0x14, &mut bytes);
-        u32::from_le_bytes(bytes)
+        u32::from_le_bytes(crate::testing::read(&host.0.pio, port + 0x14))
     };
     for (new, old) in [(0xd00u32, 0xffe0), (0xffe0, 0xd00)] {
         host.0.ecam_write(1, 0x20, &new.to_le_bytes());

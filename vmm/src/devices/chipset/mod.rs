@@ -8,7 +8,7 @@ pub(crate) mod rtc;
 mod tests;
 
 use std::io;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::thread::{Builder, JoinHandle};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -21,6 +21,7 @@ use super::power::{PowerEvent, PowerListener};
 use crate::bus::{Bus, BusDevice, BusError};
 use crate::interrupt::{InterruptError, IrqLine, LevelLine};
 use crate::jail::calls::{Part, confine_thread};
+use crate::locked;
 use pm::{Event, Pm};
 use rtc::Rtc;
 
@@ -168,7 +169,7 @@ impl Chipset {
 
 impl Drop for Chipset {
     fn drop(&mut self) {
-        self.shared.lock().has_ended = true;
+        locked(&self.shared.inner).has_ended = true;
         self.shared.changed.notify_one();
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
@@ -201,13 +202,9 @@ impl Inner {
 }
 
 impl Shared {
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Calls `change` with the current state, and applies its effects on interrupts.
     fn access<T>(&self, change: impl FnOnce(&mut Inner) -> T) -> T {
-        let mut inner = self.lock();
+        let mut inner = locked(&self.inner);
         inner.advance();
         let before = inner.next_interrupt();
         let result = change(&mut inner);
@@ -236,7 +233,7 @@ impl Shared {
 
     fn run(&self) {
         confine_thread(Part::Device);
-        let mut inner = self.lock();
+        let mut inner = locked(&self.inner);
         while !inner.has_ended {
             inner.advance();
             self.drive_lines(&mut inner);
@@ -263,7 +260,7 @@ impl BusDevice for RtcPorts {
     fn write(&self, offset: u64, data: &[u8]) {
         for (port, &byte) in (offset..).zip(data) {
             match port {
-                0 => self.0.lock().rtc.0.index = byte,
+                0 => locked(&self.0.inner).rtc.0.index = byte,
                 _ => self.0.access(|inner| inner.rtc.write(byte)),
             }
         }
@@ -275,7 +272,7 @@ struct PmPorts(Arc<Shared>);
 impl BusDevice for PmPorts {
     fn read(&self, offset: u64, data: &mut [u8]) {
         // Reading has no effects, and a guest may read the timer very often.
-        let pm = &mut self.0.lock().pm;
+        let pm = &mut locked(&self.0.inner).pm;
         pm.advance(Instant::now());
         for (at, byte) in (offset as u8..).zip(data) {
             *byte = pm.read(at);
@@ -295,7 +292,7 @@ struct GenerationId(Arc<Shared>);
 
 impl BusDevice for GenerationId {
     fn read(&self, offset: u64, data: &mut [u8]) {
-        let id = self.0.lock().generation_id;
+        let id = locked(&self.0.inner).generation_id;
         data.copy_from_slice(&id.as_bytes()[offset as usize..][..data.len()]);
     }
 

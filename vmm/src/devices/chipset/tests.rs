@@ -1,4 +1,4 @@
-use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::mpsc::{Receiver, channel};
 
 use godwit_proto::state::chipset::RtcState;
 use jiff::civil::datetime;
@@ -6,7 +6,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::*;
 use crate::devices::firmware::{FirmwarePorts, cmos_memory};
-use crate::testing::TestLevel;
+use crate::testing::{TestEdges, TestLevel, read};
 
 const SECOND: u64 = 1_000_000_000;
 /// From the century to the seconds.
@@ -48,10 +48,8 @@ fn the_rtc_stands_still_while_it_is_set_and_keeps_that_time_through_a_reset() {
     let mut rtc = Rtc::before_2000();
     rtc.at(0xb).write(0x82);
     rtc.at(0xa).write(0x76);
-    for (step, (index, value)) in (1..).zip(
-        TIME.into_iter()
-            .zip([0x20, 0x40, 2, 0x28, 0x23, 0x59, 0x59]),
-    ) {
+    let time = [0x20, 0x40, 2, 0x28, 0x23, 0x59, 0x59];
+    for (step, (index, value)) in (1..).zip(TIME.into_iter().zip(time)) {
         rtc.at(index).write(value);
         rtc.advance(step * SECOND);
     }
@@ -110,15 +108,6 @@ fn the_pm_timer_has_32_bits_and_interrupts_when_the_highest_changes() {
     assert!(pm.is_interrupting());
 }
 
-struct Wires(Sender<()>);
-
-impl IrqLine for Wires {
-    fn trigger(&self) -> Result<(), InterruptError> {
-        let _ = self.0.send(());
-        Ok(())
-    }
-}
-
 struct Board {
     chipset: Chipset,
     pio: Bus,
@@ -133,17 +122,12 @@ impl Board {
         let ((edge, edges), (power, events)) = (channel(), channel());
         let sci = Arc::<TestLevel>::default();
         let outputs = Outputs {
-            rtc: Arc::new(Wires(edge)),
+            rtc: Arc::new(TestEdges(edge)),
             sci: sci.clone(),
             power: Arc::new(move |event| power.send(event).unwrap()),
         };
-        let chipset = Chipset::start(
-            cmos_memory(&[]),
-            &TimeZone::UTC,
-            VmGenerationId::from_bytes([id; 16]),
-            outputs,
-        )
-        .unwrap();
+        let id = VmGenerationId::from_bytes([id; 16]);
+        let chipset = Chipset::start(cmos_memory(&[]), &TimeZone::UTC, id, outputs).unwrap();
         let (mut pio, mut mmio) = (Bus::new(), Bus::new());
         FirmwarePorts::new(&mut pio).unwrap();
         chipset.register(&mut pio, &mut mmio).unwrap();
@@ -183,9 +167,7 @@ fn interrupts_and_the_generation_id_migrate() {
     target.pio.write(0x624, &[1, 0x34]);
     assert!(target.events.try_iter().eq([PowerEvent::PowerOff]));
     target.chipset.reset();
-    let mut id = [0; 8];
-    target.mmio.read(0xfed6_0008, &mut id);
-    assert_eq!(id, [1; 8]);
+    assert_eq!(read(&target.mmio, 0xfed6_0008), [1; 8]);
 }
 
 #[test]

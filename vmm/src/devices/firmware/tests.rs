@@ -16,11 +16,8 @@ fn machine() -> Machine {
     let events = Arc::<Mutex<Vec<_>>>::default();
     let seen = events.clone();
     let mut pio = Bus::new();
-    let items = ConfigItems::new(
-        3,
-        vec![("etc/a", vec![1, 2, 3]), ("etc/b", vec![4])],
-        Vec::new(),
-    );
+    let files = vec![("etc/a", vec![1, 2, 3]), ("etc/b", vec![4])];
+    let items = ConfigItems::new(3, files, Vec::new());
     let listener: PowerListener = Arc::new(move |event| seen.lock().unwrap().push(event));
     let interrupts = Arc::<TestLine>::default();
     let ports = FirmwarePorts::of_q35(items, listener, interrupts.clone(), &mut pio).unwrap();
@@ -137,19 +134,10 @@ fn the_guest_says_where_its_picture_is_and_nothing_else() {
             .iter()
             .for_each(|byte| assert!(pio.write(0x511, &[*byte])));
     };
-    let numbers = [
-        0,
-        0x7e00_0000,
-        u32::from_le_bytes(*b"XR24"),
-        0,
-        800,
-        600,
-        3200,
-    ];
-    write(
-        u16::from_be_bytes([last[4], last[5]]),
-        numbers.map(u32::to_be_bytes).as_flattened(),
-    );
+    let format = u32::from_le_bytes(*b"XR24");
+    let fields = [0, 0x7e00_0000, format, 0, 800, 600, 3200].map(u32::to_be_bytes);
+    let number = u16::from_be_bytes([last[4], last[5]]);
+    write(number, fields.as_flattened());
     let picture = ports.picture().unwrap();
     assert_eq!(
         (picture.address, picture.width, picture.height),

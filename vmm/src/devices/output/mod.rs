@@ -18,6 +18,7 @@ use std::time::{Duration, Instant};
 
 use super::terminal::Sink;
 use crate::fence::{Fence, Stall};
+use crate::locked;
 use crate::memory::untracked::{SuspensionSlot, UntrackedWriters};
 
 /// The console output that stalls the vCPUs. It is half of what a console's hub accepts in one burst.
@@ -286,8 +287,4 @@ impl Outlet for Mutex<Box<dyn Sink>> {
         locked(self).write(bytes);
         Ok(())
     }
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -66,16 +66,10 @@ mod tests {
     fn a_guest_finds_pci_express_below_the_registers_that_firmware_reads() {
         /// The first of the Q35's registers that OVMF reads.
         const EXTENDED_TSEG: usize = 0x50;
-        for platform in [
-            Platform::Direct,
-            Platform::Q35,
-            Platform::Bios,
-            Platform::CloudHv,
-        ] {
-            let offset = HostBridge::new(platform)
-                .config
-                .capability(EXPRESS)
-                .unwrap();
+        use Platform::{Bios, CloudHv, Direct, Q35};
+        for platform in [Direct, Q35, Bios, CloudHv] {
+            let bridge = HostBridge::new(platform);
+            let offset = bridge.config.capability(EXPRESS).unwrap();
             assert!(offset + 2 + EXPRESS_BODY.len() <= EXTENDED_TSEG);
         }
     }

@@ -11,12 +11,13 @@
 //! in any order of masking and raising. Raising on an open vector takes no lock.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use vmm_sys_util::eventfd::EventFd;
 
 use super::ConfigSpace;
 use crate::interrupt::{InterruptError, MsiController, MsiMessage, MsiVector};
+use crate::locked;
 
 /// Capability id.
 pub(crate) const CAPABILITY_ID: u8 = 0x11;
@@ -83,7 +84,7 @@ impl Vector {
             // The gate changed meanwhile, so the kernel may have dropped the interrupt. Raising it
             // twice is harmless.
         }
-        let mut slow = self.slow();
+        let mut slow = locked(&self.slow);
         match slow.gate {
             Gate::Off => {}
             Gate::Masked => slow.pending = true,
@@ -109,7 +110,7 @@ impl Vector {
     }
 
     fn set_gate(&self, gate: Gate) -> Result<(), InterruptError> {
-        let mut slow = self.slow();
+        let mut slow = locked(&self.slow);
         if slow.gate == gate {
             return Ok(());
         }
@@ -118,10 +119,8 @@ impl Vector {
             self.epoch.fetch_add(1, Ordering::SeqCst);
         }
         // If the kernel refuses the change, interrupts stay pending instead of being lost.
-        let was_open = matches!(
-            std::mem::replace(&mut slow.gate, Gate::Masked),
-            Gate::Open(_)
-        );
+        let was_open = matches!(slow.gate, Gate::Open(_));
+        slow.gate = Gate::Masked;
         match gate {
             Gate::Open(message) => {
                 self.line.enable(message)?;
@@ -143,7 +142,7 @@ impl Vector {
     }
 
     fn raise_pending(&self) -> Result<(), InterruptError> {
-        let mut slow = self.slow();
+        let mut slow = locked(&self.slow);
         if matches!(slow.gate, Gate::Open(_)) && std::mem::take(&mut slow.pending) {
             self.line.trigger()?;
         }
@@ -151,17 +150,13 @@ impl Vector {
     }
 
     fn pending(&self) -> bool {
-        let mut slow = self.slow();
+        let mut slow = locked(&self.slow);
         self.collect(&mut slow);
         slow.pending
     }
 
     fn set_pending(&self, pending: bool) {
-        self.slow().pending = pending;
-    }
-
-    fn slow(&self) -> MutexGuard<'_, Slow> {
-        self.slow.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.slow).pending = pending;
     }
 }
 
@@ -241,10 +236,8 @@ impl Msix {
     /// Adds the capability, with the offsets of the table and of the pending bits in BAR 0.
     pub(crate) fn add_capability(&self, config: &mut ConfigSpace, table: u32, pba: u32) {
         let header = config.add_capability(CAPABILITY_ID, &self.capability(table, pba));
-        config.allow(
-            header + 2,
-            &(CONTROL_ENABLE | CONTROL_FUNCTION_MASK).to_le_bytes(),
-        );
+        let writable = CONTROL_ENABLE | CONTROL_FUNCTION_MASK;
+        config.allow(header + 2, &writable.to_le_bytes());
     }
 
     /// The body of the capability (after id and next pointer). The table is at offset `table` and
@@ -322,13 +315,8 @@ impl Msix {
     /// Serves a read of the table.
     pub(crate) fn read_table(&self, offset: u64, data: &mut [u8]) {
         read_words(offset, data, |index| {
-            self.entries.get(index / 2).map(|entry| {
-                let bytes = entry.bytes();
-                let at = index % 2 * 8;
-                let mut word = [0; 8];
-                word.copy_from_slice(&bytes[at..at + 8]);
-                word
-            })
+            let entry = self.entries.get(index / 2)?;
+            Some(entry.bytes().as_chunks().0[index % 2])
         });
     }
 

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use godwit_proto::state::pci::{PciDeviceState, PciRootState};
 
@@ -127,10 +127,7 @@ impl PciRoot {
         if !(1..SLOTS).contains(&slot) && !is_chipset {
             return Err(PciError::InvalidSlot { slot });
         }
-        let mut functions = self
-            .functions
-            .write()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut functions = self.slots_mut();
         if functions.contains_key(&slot) {
             return Err(PciError::SlotTaken { slot });
         }
@@ -143,11 +140,7 @@ impl PciRoot {
 
     /// Takes a function that was ejected off the bus.
     pub(crate) fn remove(&self, slot: u8) {
-        let function = self
-            .functions
-            .write()
-            .unwrap_or_else(PoisonError::into_inner)
-            .remove(&slot);
+        let function = self.slots_mut().remove(&slot);
         self.set_hidden(slot, false);
         drop(function);
     }
@@ -182,17 +175,11 @@ impl PciRoot {
         pio: &mut Bus,
         mmio: &mut Bus,
     ) -> Result<(), BusError> {
-        pio.insert(
-            u64::from(PCI_CONFIG_PORT),
-            8,
-            Arc::new(ConfigPorts(self.clone())),
-        )?;
+        let ports = Arc::new(ConfigPorts(self.clone()));
+        pio.insert(PCI_CONFIG_PORT.into(), 8, ports)?;
         for &start in self.platform.ecam_starts() {
-            mmio.insert(
-                start,
-                self.topology.ecam_bytes(),
-                Arc::new(Ecam(self.clone())),
-            )?;
+            let ecam = Arc::new(Ecam(self.clone()));
+            mmio.insert(start, self.topology.ecam_bytes(), ecam)?;
         }
         for (space, bus) in [(Space::Io, pio), (Space::Memory, mmio)] {
             for window in space.windows(self.platform) {
@@ -305,9 +292,13 @@ impl PciRoot {
     }
 
     fn slots(&self) -> RwLockReadGuard<'_, Functions> {
-        self.functions
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
+        let functions = self.functions.read();
+        functions.unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn slots_mut(&self) -> RwLockWriteGuard<'_, Functions> {
+        let functions = self.functions.write();
+        functions.unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The functions that have a state, by rising slot.
@@ -443,20 +434,16 @@ struct BarWindow {
 
 impl BusDevice for BarWindow {
     fn read(&self, offset: u64, data: &mut [u8]) {
-        match self
-            .root
-            .covering(self.space, self.start + offset, data.len())
-        {
+        let address = self.start + offset;
+        match self.root.covering(self.space, address, data.len()) {
             Some((function, bar, offset)) => function.read_bar(bar, offset, data),
             None => data.fill(0xff),
         }
     }
 
     fn write(&self, offset: u64, data: &[u8]) {
-        if let Some((function, bar, offset)) =
-            self.root
-                .covering(self.space, self.start + offset, data.len())
-        {
+        let address = self.start + offset;
+        if let Some((function, bar, offset)) = self.root.covering(self.space, address, data.len()) {
             function.write_bar(bar, offset, data);
         }
     }
@@ -605,15 +592,11 @@ mod tests {
     fn a_slot_takes_one_device_and_only_existing_ones_do() {
         let (root, _, _) = machine();
         root.add(1, Probe::new(1)).unwrap();
-        assert!(matches!(
-            root.add(1, Probe::new(1)),
-            Err(PciError::SlotTaken { slot: 1 })
-        ));
+        let taken = root.add(1, Probe::new(1));
+        assert!(matches!(taken, Err(PciError::SlotTaken { slot: 1 })));
         for slot in [0, 32, 255] {
-            assert!(matches!(
-                root.add(slot, Probe::new(1)),
-                Err(PciError::InvalidSlot { .. })
-            ));
+            let missing = root.add(slot, Probe::new(1));
+            assert!(matches!(missing, Err(PciError::InvalidSlot { .. })));
         }
     }
 

@@ -24,6 +24,7 @@ use vmm_sys_util::eventfd::{EFD_NONBLOCK, EventFd};
 
 use crate::devices::virtio::worker::{Handler, Poller, Source, Worker};
 
+use super::input::is_transient;
 use super::{InputPort, Sink};
 
 /// Size of the outbox, which holds output for the hub's thread, bytes.
@@ -166,10 +167,8 @@ impl Hub {
         if let Some(listener) = &listener {
             listener.set_nonblocking(true)?;
         }
-        let space = match &port {
-            Some(port) => Some(port.space().try_clone()?),
-            None => None,
-        };
+        let space = port.as_ref().map(|port| port.space().try_clone());
+        let space = space.transpose()?;
         let clients = Clients {
             outbox: sink.0.clone(),
             listener,
@@ -359,16 +358,10 @@ impl Clients {
     /// only part of a line.
     fn take_outbox(&mut self, poller: &mut Poller) -> bool {
         let mut waiting = self.outbox.waiting();
-        let Waiting {
-            output,
-            clients,
-            has_line,
-            hands_over,
-            ..
-        } = std::mem::take(&mut *waiting);
-        waiting.is_unwatched = self.clients.is_empty() && clients.is_empty();
+        let taken = std::mem::take(&mut *waiting);
+        waiting.is_unwatched = self.clients.is_empty() && taken.clients.is_empty();
         drop(waiting);
-        let (front, back) = output.as_slices();
+        let (front, back) = taken.output.as_slices();
         for bytes in [front, back] {
             for client in &mut self.clients {
                 let lost = client.queue(self.output_bytes, bytes);
@@ -380,23 +373,24 @@ impl Clients {
         let excess = self.history.len().saturating_sub(HISTORY);
         self.history.drain(..excess);
         self.each_client(Client::flush, poller);
-        for (client, session) in clients {
+        for (client, session) in taken.clients {
             self.admit(client, session, poller);
         }
-        if hands_over {
+        if taken.hands_over {
             self.discard_session_input(poller);
             self.each_client(Client::hand_over, poller);
         }
-        !output.is_empty() && !has_line
+        !taken.output.is_empty() && !taken.has_line
+    }
+
+    fn client(&self, token: u64) -> Option<&Client> {
+        self.clients.iter().find(|client| client.token == token)
     }
 
     /// Drops held input if it is a session's, whose client sends again what was not accepted.
     fn discard_session_input(&mut self, poller: &mut Poller) {
-        if self
-            .clients
-            .iter()
-            .any(|c| c.token == self.held_by && c.session.is_some())
-        {
+        let sender = self.client(self.held_by);
+        if sender.is_some_and(|client| client.session.is_some()) {
             self.held.clear();
             poller.again(SPACE);
         }
@@ -495,32 +489,21 @@ impl Clients {
 
     /// Reads a chunk from a client and offers it to the port.
     fn read(&mut self, token: u64, poller: &mut Poller) {
-        if self
-            .clients
-            .iter()
-            .any(|c| c.token == token && c.is_closing)
-        {
+        if self.client(token).is_some_and(|client| client.is_closing) {
             return;
         }
         let mut chunk = [0; CHUNK];
         let mut read = 0;
-        self.on_client(
-            token,
-            |client, _| match client.reader.read(&mut chunk) {
-                Ok(0) => Err(ErrorKind::UnexpectedEof.into()),
-                Ok(count) => {
-                    read = count;
-                    Ok(())
-                }
-                Err(error)
-                    if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) =>
-                {
-                    Ok(())
-                }
-                Err(error) => Err(error),
-            },
-            poller,
-        );
+        let read_chunk = |client: &mut Client, _: &mut Poller| {
+            match client.reader.read(&mut chunk) {
+                Ok(0) => return Err(ErrorKind::UnexpectedEof.into()),
+                Ok(count) => read = count,
+                Err(error) if is_transient(&error) => {}
+                Err(error) => return Err(error),
+            }
+            Ok(())
+        };
+        self.on_client(token, read_chunk, poller);
         self.held.extend_from_slice(&chunk[..read]);
         self.held_by = token;
         if !self.deliver(poller) {

@@ -84,15 +84,16 @@ impl Pump {
             Ok(0) => poller.remove(INPUT),
             Ok(_) if !self.deliver() => poller.pause(INPUT)?,
             Ok(_) => {}
-            Err(error)
-                if matches!(
-                    error.kind(),
-                    io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted
-                ) => {}
+            Err(error) if is_transient(&error) => {}
             Err(error) => return Err(error),
         }
         Ok(())
     }
+}
+
+/// Whether a read that has failed can be repeated when its source is readable.
+pub(super) fn is_transient(error: &io::Error) -> bool {
+    [io::ErrorKind::WouldBlock, io::ErrorKind::Interrupted].contains(&error.kind())
 }
 
 impl AsRawFd for Pump {

@@ -66,20 +66,9 @@ mod tests {
     use super::*;
     use std::io;
 
-    struct Full;
-
-    impl Write for Full {
-        fn write(&mut self, _: &[u8]) -> io::Result<usize> {
-            Err(io::ErrorKind::StorageFull.into())
-        }
-        fn flush(&mut self) -> io::Result<()> {
-            Ok(())
-        }
-    }
-
     #[test]
     fn what_cannot_be_written_is_counted() {
-        let mut sink = WriteSink::new(Full);
+        let mut sink = WriteSink::new(io::Cursor::new([0_u8; 0]));
         let lost = sink.lost();
         sink.write(b"abc");
         sink.write(b"d");

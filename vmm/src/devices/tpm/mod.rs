@@ -29,10 +29,11 @@ use godwit_proto::state::tpm::TpmState;
 
 use super::state_disk::StateDisk;
 use crate::bus::BusDevice;
+use crate::locked;
 use crate::opened::OpenedFiles;
 use store::Content;
 use swtpm::Swtpm;
-use worker::{Mode, Shared, locked};
+use worker::{Mode, Shared};
 
 pub use swtpm::program;
 pub(crate) use swtpm::start_in_advance;

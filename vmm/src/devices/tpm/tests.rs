@@ -57,23 +57,16 @@ fn encode(command: &str) -> Vec<u8> {
         .replace("PW", "00000009 40000009 0000 00 0000")
         .replace(' ', "");
     let bytes = HEXLOWER.decode(hex.as_bytes()).unwrap();
-    [
-        &bytes[..2],
-        &(bytes.len() as u32 + 4).to_be_bytes(),
-        &bytes[2..],
-    ]
-    .concat()
+    let size = bytes.len() as u32 + 4;
+    [&bytes[..2], &size.to_be_bytes(), &bytes[2..]].concat()
 }
 
 fn submit(tpm: &Tpm, command: &[u8]) {
-    for (offset, data) in [
-        (crb::LOC_CTRL, &[1][..]),
-        (crb::CTRL_REQ, &[1]),
-        (crb::BUFFER, command),
-        (crb::CTRL_START, &[1]),
-    ] {
-        tpm.registers().write(offset, data);
-    }
+    let registers = tpm.registers();
+    registers.write(crb::LOC_CTRL, &[1]);
+    registers.write(crb::CTRL_REQ, &[1]);
+    registers.write(crb::BUFFER, command);
+    registers.write(crb::CTRL_START, &[1]);
 }
 
 fn peek<const N: usize>(tpm: &Tpm, offset: u64) -> [u8; N] {
@@ -159,12 +152,9 @@ fn a_killed_swtpm_is_reported_and_loses_nothing() {
     let tpm = on(&path).unwrap();
     let pcr = run(&tpm, &[STARTUP, EXTEND, READ_PCR]);
     assert_eq!(tpm.counters(), None);
-    locked(&tpm.shared.swtpm)
-        .child
-        .as_mut()
-        .unwrap()
-        .kill()
-        .unwrap();
+    let mut process = locked(&tpm.shared.swtpm);
+    process.child.as_mut().unwrap().kill().unwrap();
+    drop(process);
     submit(&tpm, &encode(EXTEND));
     assert_eq!(response_code(&tpm), crb::RC_FAILURE);
     assert_eq!(tpm.counters().unwrap(), [(DeviceStats::TPM_FAILED, 1)]);
@@ -196,14 +186,9 @@ fn files_of_swtpm_are_imported_and_damaged_ones_are_left_alone() {
         fs::write(&path, &file).unwrap();
         on(&path).inspect_err(|_| assert!(fs::read(&path).unwrap() == file))
     };
-    assert!(matches!(
-        load(permall[..100].to_vec()),
-        Err(TpmError::Load(_))
-    ));
-    assert!(matches!(
-        load(permall[1..].to_vec()),
-        Err(TpmError::Damaged(_))
-    ));
+    let (cut, shifted) = (permall[..100].to_vec(), permall[1..].to_vec());
+    assert!(matches!(load(cut), Err(TpmError::Load(_))));
+    assert!(matches!(load(shifted), Err(TpmError::Damaged(_))));
     for file in [linear, permall] {
         assert!(is_importable(&file));
         assert!(has_key(&run(&load(file).unwrap(), &[STARTUP, READ])));
@@ -216,15 +201,11 @@ fn files_of_swtpm_are_imported_and_damaged_ones_are_left_alone() {
 #[test]
 fn swtpm_exits_when_its_sockets_are_closed() {
     let Some(_) = empty_disk() else { return };
-    let (child, sockets) = swtpm::spawn_with(Isolation::FiltersOnly).unwrap();
-    Swtpm::new(None, sockets)
-        .unwrap()
-        .start(None, None)
-        .unwrap();
-    let child = std::cell::RefCell::new(child);
-    until("the process exits", || {
-        child.borrow_mut().try_wait().unwrap().is_some()
-    });
+    let (mut child, sockets) = swtpm::spawn_with(Isolation::FiltersOnly).unwrap();
+    let swtpm = Swtpm::new(None, sockets).unwrap();
+    swtpm.start(None, None).unwrap();
+    drop(swtpm);
+    until("the process exits", || child.try_wait().unwrap().is_some());
 }
 
 #[test]
@@ -234,11 +215,8 @@ fn a_helper_cannot_start_processes() {
         shell
             .args(["-c", script])
             .stderr(std::process::Stdio::null());
-        helper::spawn(shell, &[], Isolation::FiltersOnly)
-            .unwrap()
-            .wait()
-            .unwrap()
-            .success()
+        let mut child = helper::spawn(shell, &[], Isolation::FiltersOnly).unwrap();
+        child.wait().unwrap().success()
     };
     assert!(succeeds("true && true"));
     assert!(!succeeds("(true) && true"));

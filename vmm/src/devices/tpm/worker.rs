@@ -2,7 +2,7 @@
 
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Condvar, Mutex, MutexGuard};
 use std::time::Duration;
 
 use godwit_proto::state::tpm::{CrbPhase, TpmState};
@@ -14,6 +14,7 @@ use crate::bus::BusDevice;
 use crate::devices::state_disk::{Health, RETRY_INTERVAL, StateDisk};
 use crate::fence::Stall;
 use crate::jail::calls::{Part, confine_thread};
+use crate::locked;
 
 /// How often an idle worker checks that swtpm is alive.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -210,8 +211,4 @@ impl BusDevice for Shared {
             self.changed.notify_one();
         }
     }
-}
-
-pub(super) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

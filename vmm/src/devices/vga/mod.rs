@@ -16,7 +16,7 @@ mod render;
 mod tests;
 mod window;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use godwit_proto::record::Record;
 use godwit_proto::state::pci::PciDeviceState;
@@ -26,6 +26,7 @@ use crate::bus::{Bus, BusDevice, BusError};
 use crate::devices::pci::{
     BarKind, COMMAND_IO, ConfigSpace, Endpoint, Identity, Msix, PciFunction, Socket, StateError,
 };
+use crate::locked;
 use crate::memory::layout::{VGA_WINDOW, VIDEO_BYTES, VIDEO_PARKED};
 pub(crate) use window::VideoMemory;
 
@@ -99,23 +100,19 @@ impl Vga {
 
     /// Changes the configuration space, and lets video memory follow its BAR.
     fn configure(&self, change: impl FnOnce(&mut Endpoint)) {
-        let mut endpoint = self.endpoint();
+        let mut endpoint = locked(&self.endpoint);
         change(&mut endpoint);
         (self.move_memory)(endpoint.decoder().base(0).unwrap_or(VIDEO_PARKED));
     }
 
-    fn endpoint(&self) -> MutexGuard<'_, Endpoint> {
-        self.endpoint.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn state(&self) -> MutexGuard<'_, VgaState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.state)
     }
 }
 
 impl PciFunction for Vga {
     fn read_config(&self, offset: usize, data: &mut [u8]) {
-        self.endpoint().read_config(offset, data);
+        locked(&self.endpoint).read_config(offset, data);
     }
 
     fn write_config(&self, offset: usize, data: &[u8]) {
@@ -132,11 +129,11 @@ impl PciFunction for Vga {
             .state()
             .encode()
             .expect("the record has a small, fixed size");
-        Ok(Some(self.endpoint().save(record)))
+        Ok(Some(locked(&self.endpoint).save(record)))
     }
 
     fn restore(&self, saved: &PciDeviceState) -> Result<(), StateError> {
-        let mut endpoint = self.endpoint();
+        let mut endpoint = locked(&self.endpoint);
         endpoint.check(saved)?;
         *self.state() = VgaState::decode(&saved.device)?;
         endpoint.restore(saved);

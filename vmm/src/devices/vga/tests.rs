@@ -28,11 +28,8 @@ impl Machine {
         let ram = Arc::new(GuestRam::for_platform(Platform::Bios, size, HugePages::None).unwrap());
         let check_address = |address: u64| assert!((0x8000_0000..0xfe00_0000).contains(&address));
         let socket = Socket::new(chipset_function(1), Platform::Bios);
-        let vga = Vga::new(
-            socket,
-            VideoMemory::of(&ram).unwrap(),
-            Box::new(check_address),
-        );
+        let memory = VideoMemory::of(&ram).unwrap();
+        let vga = Vga::new(socket, memory, Box::new(check_address));
         let (mut pio, mut mmio) = (Bus::new(), Bus::new());
         vga.register(&mut pio, &mut mmio).unwrap();
         pio.write(0x3c0, &[0x20]);
@@ -54,9 +51,7 @@ impl Machine {
     }
 
     fn load(&self, offset: u64) -> u8 {
-        let mut byte = [0];
-        self.mmio.read(VGA_WINDOW.start + offset, &mut byte);
-        byte[0]
+        crate::testing::read::<1>(&self.mmio, VGA_WINDOW.start + offset)[0]
     }
 }
 
@@ -103,16 +98,8 @@ fn a_read_can_compare_colors() {
 fn banks_and_offsets_address_the_linear_framebuffer() {
     let machine = Machine::new();
     // 8x2 pixels of 32 bits at (1, 16), in rows of 4 KiB, with bank 1 in the window.
-    for (index, value) in [
-        (1, 8),
-        (2, 2),
-        (3, 32),
-        (4, 1),
-        (5, 1),
-        (6, 1024),
-        (8, 1),
-        (9, 16),
-    ] {
+    let geometry = [(1, 8), (2, 2), (3, 32), (4, 1), (5, 1), (6, 1024)];
+    for (index, value) in geometry.into_iter().chain([(8, 1), (9, 16)]) {
         machine.set_dispi(index, value);
     }
     machine
@@ -164,10 +151,8 @@ impl Machine {
             0 => _ = self.pio.read(port, data),
             1 => _ = self.pio.write(port, data),
             2 => {
-                _ = self.pio.write(
-                    [SEQUENCER, GRAPHICS][usize::from(number % 2)],
-                    &[first % 10, second],
-                );
+                let port = [SEQUENCER, GRAPHICS][usize::from(number % 2)];
+                self.pio.write(port, &[first % 10, second]);
             }
             3 => _ = self.pio.write(0x3d4, &[first % 26, second]),
             4 => _ = self.mmio.read(address, data),

@@ -11,7 +11,7 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, Instant};
 
 use godwit_proto::device::Device;
-use vm_memory::{Bytes, GuestAddress};
+use vm_memory::GuestAddress;
 use vmm_sys_util::eventfd::EventFd;
 
 use super::VirtioDevice;
@@ -22,7 +22,7 @@ use crate::devices::pci::{IntxLines, PciRoot, Socket, Topology};
 use crate::interrupt::{Doorbells, InterruptError, MsiController, MsiMessage, MsiVector};
 use crate::memory::GuestMemory;
 use crate::memory::layout::{PCI_CONFIG_PORT, PCI_ECAM_START, Platform, pci_irq};
-use crate::testing::TestLevel;
+use crate::testing::{TestLevel, TestMemory, read};
 
 /// Guest memory, bytes.
 pub(crate) const MEMORY: u64 = 64 << 20;
@@ -109,11 +109,8 @@ impl TestMsi {
                 return true;
             }
             let delivered = self.0.delivered.lock().unwrap();
-            let _ = self
-                .0
-                .arrived
-                .wait_timeout(delivered, Duration::from_millis(2))
-                .unwrap();
+            let period = Duration::from_millis(2);
+            drop(self.0.arrived.wait_timeout(delivered, period).unwrap());
         }
         done()
     }
@@ -275,6 +272,11 @@ impl Machine {
         self.mmio.read(address, data);
     }
 
+    /// As [`Machine::read`], of `N` bytes.
+    pub(crate) fn load<const N: usize>(&self, address: u64) -> [u8; N] {
+        read(&self.mmio, address)
+    }
+
     /// A guest's write outside RAM. As in KVM, doorbells come before the bus.
     pub(crate) fn write(&self, address: u64, data: &[u8]) {
         if let Some(event) = self.doorbells.by_address.lock().unwrap().get(&address) {
@@ -284,8 +286,8 @@ impl Machine {
         self.mmio.write(address, data);
     }
 
-    pub(crate) fn ecam_read(&self, slot: u8, register: u64, data: &mut [u8]) {
-        self.read(PCI_ECAM_START + (u64::from(slot) << 15) + register, data);
+    pub(crate) fn config<const N: usize>(&self, slot: u8, register: u64) -> [u8; N] {
+        self.load(PCI_ECAM_START + (u64::from(slot) << 15) + register)
     }
 
     pub(crate) fn ecam_write(&self, slot: u8, register: u64, data: &[u8]) {
@@ -325,9 +327,7 @@ pub(crate) struct Driver<'a> {
 
 impl<'a> Driver<'a> {
     fn config<const N: usize>(&self, register: u64) -> [u8; N] {
-        let mut data = [0; N];
-        self.machine.ecam_read(self.slot, register, &mut data);
-        data
+        self.machine.config(self.slot, register)
     }
 
     fn probe(&mut self) {
@@ -367,10 +367,7 @@ impl<'a> Driver<'a> {
     }
 
     pub(crate) fn read_common<const N: usize>(&self, offset: u64) -> [u8; N] {
-        let mut data = [0; N];
-        self.machine
-            .read(self.bar + self.offsets[1] + offset, &mut data);
-        data
+        self.machine.load(self.bar + self.offsets[1] + offset)
     }
 
     pub(crate) fn write_common(&self, offset: u64, data: &[u8]) {
@@ -379,16 +376,11 @@ impl<'a> Driver<'a> {
     }
 
     pub(crate) fn isr(&self) -> u8 {
-        let mut data = [0];
-        self.machine.read(self.bar + self.offsets[3], &mut data);
-        data[0]
+        u8::from_le_bytes(self.machine.load(self.bar + self.offsets[3]))
     }
 
     pub(crate) fn read_device_config<const N: usize>(&self, offset: u64) -> [u8; N] {
-        let mut data = [0; N];
-        self.machine
-            .read(self.bar + self.offsets[4] + offset, &mut data);
-        data
+        self.machine.load(self.bar + self.offsets[4] + offset)
     }
 
     pub(crate) fn write_device_config(&self, offset: u64, data: &[u8]) {
@@ -452,12 +444,10 @@ impl<'a> Driver<'a> {
 
     pub(crate) fn program_vector(&self, vector: u64, address: u64, data: u32, masked: bool) {
         let at = self.bar + self.msix_table + vector * 16;
-        self.machine.write(at, &(address as u32).to_le_bytes());
-        self.machine
-            .write(at + 4, &((address >> 32) as u32).to_le_bytes());
-        self.machine.write(at + 8, &data.to_le_bytes());
-        self.machine
-            .write(at + 12, &u32::from(masked).to_le_bytes());
+        let words = [address as u32, (address >> 32) as u32, data, masked.into()];
+        for (at, word) in (at..).step_by(4).zip(words) {
+            self.machine.write(at, &word.to_le_bytes());
+        }
     }
 
     /// The number of interrupts of MSI-X vector `vector`.
@@ -471,10 +461,7 @@ impl<'a> Driver<'a> {
     pub(crate) fn describe_queue(&self, queue: u16, size: u16) -> TestRing {
         let base = RINGS + u64::from(queue) * RING_STRIDE;
         let zero = vec![0; RING_STRIDE as usize];
-        self.machine
-            .memory
-            .write_slice(&zero, GuestAddress(base))
-            .unwrap();
+        self.machine.memory.put(base, &zero);
         self.select(queue);
         self.write_common(0x18, &size.to_le_bytes());
         self.write_common(0x1a, &(queue + 1).to_le_bytes());
@@ -533,9 +520,7 @@ impl<'a> Driver<'a> {
 
     /// Waits until the device reports that it needs a reset.
     pub(crate) fn wait_needs_reset(&self) {
-        assert!(
-            self.machine.msi.wait(|| self.status() & 0x40 != 0),
-            "the device did not ask for a reset"
-        );
+        let has_asked = self.machine.msi.wait(|| self.status() & 0x40 != 0);
+        assert!(has_asked, "the device did not ask for a reset");
     }
 }

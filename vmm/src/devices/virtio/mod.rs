@@ -5,6 +5,7 @@ pub(crate) mod block;
 pub(crate) mod cdrom;
 pub(crate) mod chain;
 pub mod console;
+mod counter;
 mod device;
 pub(crate) mod input;
 pub(crate) mod memory;

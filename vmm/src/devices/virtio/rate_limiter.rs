@@ -4,10 +4,11 @@
 //! throttled request is still in its ring or tap, and a pause has nothing to wait for or to save.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use super::token_bucket::TokenBucket;
+use crate::locked;
 
 /// Nothing wakes a throttled worker when the limit changes, so it checks at least this often. This is shorter than the
 /// burst, so that no tokens are lost when a delay was overestimated.
@@ -31,7 +32,7 @@ struct State {
 impl RateLimiter {
     /// 0 means no limit.
     pub(crate) fn set(&self, bytes_per_second: u64, requests_per_second: u64) {
-        let (mut state, now) = (self.lock(), Instant::now());
+        let (mut state, now) = (locked(&self.state), Instant::now());
         state.bytes.set_rate(bytes_per_second, now);
         state.requests.set_rate(requests_per_second, now);
         let is_limited = bytes_per_second != 0 || requests_per_second != 0;
@@ -41,17 +42,13 @@ impl RateLimiter {
     /// Adds a consumer. The device keeps the account and gives each new worker a clone, so that a driver cannot
     /// cancel its debt with a reset.
     pub(crate) fn open_account(self: &Arc<Self>) -> Account {
-        let mut state = self.lock();
+        let mut state = locked(&self.state);
         state.accounts += 1;
         Account {
             limiter: self.clone(),
             index: state.accounts - 1,
             was_limited: false,
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -75,7 +72,7 @@ impl Account {
         if !self.was_limited {
             return None;
         }
-        let (mut state, now) = (self.limiter.lock(), Instant::now());
+        let (mut state, now) = (locked(&self.limiter.state), Instant::now());
         let for_bytes = state.bytes.delay(self.index, now);
         let delay = for_bytes.max(state.requests.delay(self.index, now))?;
         Some(delay.min(MAX_DELAY))
@@ -86,7 +83,7 @@ impl Account {
         if !self.was_limited {
             return false;
         }
-        let (mut state, now) = (self.limiter.lock(), Instant::now());
+        let (mut state, now) = (locked(&self.limiter.state), Instant::now());
         let owes_bytes = state.bytes.spend(self.index, bytes, now);
         let owes_requests = state.requests.spend(self.index, 1, now);
         owes_bytes || owes_requests

@@ -3,16 +3,17 @@
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use virtio_queue::{QueueOwnedT, QueueT};
+use virtio_queue::QueueOwnedT;
 
-use super::chain::{Chain, ChainError};
-use super::used::UsedChains;
+use super::chain::Chain;
+use super::ring::{Ring, RingError};
 use super::worker::{Handler, Poller, Source, Worker};
 use super::{ActivateError, Activation, ActiveQueue, DeviceType, VirtioInterrupt};
 use crate::devices::virtio::QueuePosition;
 use crate::memory::GuestMemory;
 
 /// What becomes of a request.
+#[derive(Debug, PartialEq, Eq)]
 pub(super) enum Answer {
     /// It returns to the driver, with this many bytes written.
     Done(u32),
@@ -33,7 +34,7 @@ pub(super) trait Service: Send + 'static {
 
 pub(super) struct Requests<S> {
     service: S,
-    queues: Vec<ActiveQueue>,
+    rings: Vec<Ring>,
     memory: GuestMemory,
     interrupt: Arc<dyn VirtioInterrupt>,
     chain: Chain,
@@ -48,7 +49,7 @@ impl<S: Service> Requests<S> {
     ) -> Result<Worker<Self>, ActivateError> {
         let requests = Self {
             service,
-            queues: activation.queues,
+            rings: activation.queues.into_iter().map(Ring::new).collect(),
             memory: activation.memory,
             interrupt: activation.interrupt,
             chain: Chain::default(),
@@ -57,42 +58,26 @@ impl<S: Service> Requests<S> {
     }
 
     pub(super) fn positions(&self) -> Vec<QueuePosition> {
-        self.queues.iter().map(ActiveQueue::position).collect()
+        Vec::from_iter(self.rings.iter().map(|ring| ring.active.position()))
     }
 
     pub(super) fn stop(worker: Option<Worker<Self>>) -> Vec<ActiveQueue> {
-        worker
-            .map(|worker| worker.stop().queues)
-            .unwrap_or_default()
+        let rings = worker.into_iter().flat_map(|worker| worker.stop().rings);
+        rings.map(|ring| ring.active).collect()
     }
 
-    fn serve(
-        &mut self,
-        token: u64,
-        used: &mut UsedChains,
-        poller: &mut Poller,
-    ) -> Result<(), String> {
-        let ActiveQueue { index, queue, .. } = &mut self.queues[token as usize];
-        let text = |error: ChainError| error.to_string();
-        for _ in 0..queue.size() {
-            if poller.stop_requested() {
+    fn serve(&mut self, token: u64, poller: &mut Poller) -> Result<(), String> {
+        let (ring, chain) = (&mut self.rings[token as usize], &mut self.chain);
+        let text = |error: RingError| error.to_string();
+        for _ in 0..ring.size() {
+            if poller.stop_requested() || !ring.pop(chain, &self.memory).map_err(text)? {
                 return Ok(());
             }
-            if !self.chain.pop(queue, &self.memory).map_err(text)? {
-                match queue
-                    .enable_notification(&self.memory)
-                    .map_err(|error| text(error.into()))?
-                {
-                    true => continue,
-                    false => return Ok(()),
-                }
-            }
-            match self.service.answer(*index, &mut self.chain, &self.memory)? {
-                Answer::Done(len) => used
-                    .add(queue, &self.memory, self.chain.head, len)
-                    .map_err(|error| text(error.into()))?,
+            let (queue, memory) = (ring.active.index, &self.memory);
+            match self.service.answer(queue, chain, memory)? {
+                Answer::Done(len) => ring.give_back(chain, memory, len as usize).map_err(text)?,
                 Answer::Later(delay) => {
-                    queue.go_to_previous_position();
+                    ring.active.queue.go_to_previous_position();
                     poller.again_after(token, delay);
                     return Ok(());
                 }
@@ -106,18 +91,14 @@ impl<S: Service> Requests<S> {
 impl<S: Service> Handler for Requests<S> {
     fn sources(&self) -> Vec<Source> {
         (0..)
-            .zip(&self.queues)
-            .map(|(token, queue)| Source::kick(&queue.kick, token))
+            .zip(&self.rings)
+            .map(|(token, ring)| Source::kick(&ring.active.kick, token))
             .collect()
     }
 
     fn handle(&mut self, token: u64, poller: &mut Poller) -> ControlFlow<()> {
-        let mut used = UsedChains::default();
-        let served = self.serve(token, &mut used, poller);
-        let queue = &self.queues[token as usize];
-        if used.wants_interrupt(&queue.queue, &self.memory)
-            && let Err(error) = self.interrupt.used(queue.index)
-        {
+        let served = self.serve(token, poller);
+        if let Err(error) = self.rings[token as usize].try_signal(&self.memory, &*self.interrupt) {
             tracing::warn!(%error, "cannot notify the guest driver");
         }
         self.interrupt.continue_or_reset(served)

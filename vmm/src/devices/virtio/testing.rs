@@ -13,6 +13,7 @@ use vmm_sys_util::eventfd::{EFD_NONBLOCK, EventFd};
 use super::{Activation, ActiveQueue, VirtioInterrupt};
 use crate::interrupt::InterruptError;
 use crate::memory::GuestMemory;
+use crate::testing::TestMemory;
 
 /// How long a test waits for an expected event.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
@@ -73,10 +74,8 @@ impl VirtioInterrupt for Recorder {
         Ok(())
     }
     fn irqfd(&self, _queue: u16) -> Option<&EventFd> {
-        Some(
-            self.irqfd
-                .get_or_init(|| EventFd::new(EFD_NONBLOCK).unwrap()),
-        )
+        let create = || EventFd::new(EFD_NONBLOCK).unwrap();
+        Some(self.irqfd.get_or_init(create))
     }
     fn config_changed(&self) -> Result<(), InterruptError> {
         self.config.fetch_add(1, Ordering::SeqCst);
@@ -161,15 +160,10 @@ impl TestRing {
     /// The device's side.
     pub(crate) fn active(&self, index: u16, event_idx: bool) -> ActiveQueue {
         let mut queue = Queue::new(self.size).unwrap();
-        queue
-            .try_set_desc_table_address(GuestAddress(self.base))
-            .unwrap();
-        queue
-            .try_set_avail_ring_address(GuestAddress(self.base + AVAIL))
-            .unwrap();
-        queue
-            .try_set_used_ring_address(GuestAddress(self.base + USED))
-            .unwrap();
+        let [table, avail, used] = [0, AVAIL, USED].map(|offset| GuestAddress(self.base + offset));
+        queue.try_set_desc_table_address(table).unwrap();
+        queue.try_set_avail_ring_address(avail).unwrap();
+        queue.try_set_used_ring_address(used).unwrap();
         queue.set_event_idx(event_idx);
         queue.set_ready(true);
         let kick = self.kick.try_clone().unwrap();
@@ -182,13 +176,12 @@ impl TestRing {
 
     /// Writes a descriptor into a table at any address, for indirect descriptors.
     pub(crate) fn put_desc_at(&self, table: u64, index: u16, desc: Desc) {
-        let at = GuestAddress(table + u64::from(index) * 16);
         let mut bytes = [0; 16];
         bytes[..8].copy_from_slice(&desc.address.to_le_bytes());
         bytes[8..12].copy_from_slice(&desc.len.to_le_bytes());
         bytes[12..14].copy_from_slice(&desc.flags.to_le_bytes());
         bytes[14..].copy_from_slice(&desc.next.to_le_bytes());
-        self.memory.write_slice(&bytes, at).unwrap();
+        self.memory.put(table + u64::from(index) * 16, &bytes);
     }
 
     /// Makes a chain available without a kick; returns its head. The descriptors are used in turn,
@@ -271,21 +264,13 @@ impl TestRing {
             return None;
         }
         let slot = self.base + USED + 4 + u64::from(self.used_seen % self.size) * 8;
-        let [head, len] = self
-            .memory
-            .read_obj::<[u32; 2]>(GuestAddress(slot))
-            .unwrap();
+        let [head, len]: [u32; 2] = self.memory.value_at(slot);
         self.used_seen = self.used_seen.wrapping_add(1);
         Some((head as u16, len))
     }
 
     /// Waits for the next used chain.
     pub(crate) fn wait_used(&mut self) -> (u16, u32) {
-        let mut found = None;
-        until("a used buffer", || {
-            found = self.pop_used();
-            found.is_some()
-        });
-        found.unwrap()
+        until("a used buffer", || self.pop_used())
     }
 }

@@ -50,44 +50,33 @@ pub(crate) struct Source {
 }
 
 impl Source {
+    fn new(fd: &impl AsRawFd, token: u64, events: EventSet) -> Self {
+        let fd = fd.as_raw_fd();
+        Self { fd, token, events }
+    }
+
     /// A doorbell or another eventfd that is **never read**: each write to it, and a nonzero count at
     /// the start, calls the handler once. Not reading it saves a system call per doorbell.
     pub(crate) fn kick(event: &EventFd, token: u64) -> Self {
-        Self {
-            fd: event.as_raw_fd(),
-            token,
-            events: EventSet::IN | EventSet::EDGE_TRIGGERED,
-        }
+        Self::readable_edge(event, token)
     }
 
     /// Calls the handler as long as `fd` is readable (or has hung up). A handler that cannot accept
     /// the data must [`Poller::pause`] the source, or the worker spins.
     pub(crate) fn readable(fd: &impl AsRawFd, token: u64) -> Self {
-        Self {
-            fd: fd.as_raw_fd(),
-            token,
-            events: EventSet::IN,
-        }
+        Self::new(fd, token, EventSet::IN)
     }
 
     /// Calls the handler as long as `fd` is writable; pause the source while there is nothing to
     /// write.
     pub(crate) fn writable(fd: &impl AsRawFd, token: u64) -> Self {
-        Self {
-            fd: fd.as_raw_fd(),
-            token,
-            events: EventSet::OUT,
-        }
+        Self::new(fd, token, EventSet::OUT)
     }
 
     /// Calls the handler once each time `fd` becomes readable. The handler then has to read until
     /// `WouldBlock`, or return to the rest by itself.
     pub(crate) fn readable_edge(fd: &impl AsRawFd, token: u64) -> Self {
-        Self {
-            fd: fd.as_raw_fd(),
-            token,
-            events: EventSet::IN | EventSet::EDGE_TRIGGERED,
-        }
+        Self::new(fd, token, EventSet::IN | EventSet::EDGE_TRIGGERED)
     }
 }
 
@@ -200,11 +189,8 @@ impl Poller {
     }
 
     fn modify(&mut self, token: u64, wait: bool) -> io::Result<()> {
-        let source = self
-            .sources
-            .iter()
-            .find(|s| s.token == token)
-            .ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))?;
+        let source = self.sources.iter().find(|s| s.token == token);
+        let source = source.ok_or(io::ErrorKind::NotFound)?;
         // epoll reports errors and hang-ups even for an empty event set, so a paused source is removed
         // from epoll.
         let (operation, tolerated) = if wait {

@@ -13,7 +13,8 @@ use crate::bus::Bus;
 use crate::cpu::{CpuProfile, Options};
 use crate::memory::{GuestRam, HugePages};
 use crate::processor::{self, DirtyTracking, Moment, ProcessorChoice, ProcessorError};
-use crate::vcpu::{Exit, Outside};
+use crate::testing::outside;
+use crate::vcpu::Exit;
 
 const TIME_REF_COUNT: u32 = 0x4000_0020;
 const TIMER_CONFIG: u32 = *TIMERS.start();
@@ -81,12 +82,7 @@ impl Machine {
         (regs.rip, regs.rsp, regs.rflags) = (CODE, CODE, 2);
         kvm.set_registers(&regs, &sregs).unwrap();
         kvm.fd().set_mp_state(kvm_mp_state::default()).unwrap();
-        let outside = Arc::new(Outside {
-            pio: Bus::new(),
-            mmio: Bus::new(),
-            fence: Arc::default(),
-            yield_requested: Arc::default(),
-        });
+        let outside = outside(Bus::new(), Arc::default());
         while !(end..=end + 2).contains(&regs.rip) {
             let exit = self.vcpus[vcpu].run(&outside, &AtomicU64::new(0));
             assert_eq!(exit, Exit::Served, "{regs:x?}");

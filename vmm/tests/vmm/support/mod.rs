@@ -181,6 +181,19 @@ impl Running {
         Self::made_of(attachments, |all| restore(dir, lazy, all))
     }
 
+    /// Saves the guest in `dir` and ends it, then runs the one that is restored from there.
+    pub fn through_snapshot(self, dir: &Path, lazy: bool) -> Self {
+        self.guest.snapshot(dir).unwrap();
+        drop(self);
+        Self::resume_from(dir, lazy)
+    }
+
+    /// The event that ends a wait of at most `ms`.
+    pub fn wait_ms(&self, ms: u64) -> Option<GuestEvent> {
+        let deadline = Instant::now() + Duration::from_millis(ms);
+        self.guest.wait(Some(deadline))
+    }
+
     pub fn resumed(self) -> Self {
         self.guest.resume().expect("the guest runs");
         self

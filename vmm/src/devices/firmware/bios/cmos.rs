@@ -2,7 +2,7 @@
 //! machine's size, and the periodic interrupt on which its service for waiting relies (INT 15h, AH=86h).
 
 use std::io;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::thread::{Builder, JoinHandle};
 use std::time::{Duration, Instant};
 
@@ -10,6 +10,7 @@ use crate::bus::BusDevice;
 use crate::devices::firmware::clock::{CENTURY, CRYSTAL, CmosClock, STATUS_A, STATUS_B, STATUS_D};
 use crate::interrupt::{InterruptError, IrqLine};
 use crate::jail::calls::{Part, confine_thread};
+use crate::locked;
 use crate::memory::layout::{HIGH_RAM_START, RamRange};
 
 const BYTES: usize = 128;
@@ -64,11 +65,11 @@ impl Cmos {
     }
 
     pub(super) fn save(&self) -> [u8; BYTES] {
-        self.shared.lock().unwrap_or(self.power_on)
+        locked(&self.shared.registers).unwrap_or(self.power_on)
     }
 
     pub(super) fn restore(&self, registers: [u8; BYTES]) {
-        *self.shared.lock() = Some(registers);
+        *locked(&self.shared.registers) = Some(registers);
         self.shared.changed.notify_one();
     }
 
@@ -83,7 +84,7 @@ impl Cmos {
 
 impl Drop for Cmos {
     fn drop(&mut self) {
-        *self.shared.lock() = None;
+        *locked(&self.shared.registers) = None;
         self.shared.changed.notify_one();
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
@@ -92,14 +93,8 @@ impl Drop for Cmos {
 }
 
 impl Shared {
-    fn lock(&self) -> MutexGuard<'_, Option<[u8; BYTES]>> {
-        self.registers
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn run(&self) {
-        let mut guard = self.lock();
+        let mut guard = locked(&self.registers);
         let mut last = Instant::now();
         while let Some(registers) = &mut *guard {
             let Some(period) = period(registers) else {
@@ -178,7 +173,7 @@ impl BusDevice for CmosPorts {
     fn read(&self, offset: u64, data: &mut [u8]) {
         self.clock.read(offset, data);
         let index = self.index();
-        let mut guard = self.shared.lock();
+        let mut guard = locked(&self.shared.registers);
         let (1, [byte], Some(registers)) = (offset, data, &mut *guard) else {
             return;
         };
@@ -202,7 +197,7 @@ impl BusDevice for CmosPorts {
             return;
         };
         let index = self.index();
-        if let Some(registers) = &mut *self.shared.lock()
+        if let Some(registers) = &mut *locked(&self.shared.registers)
             && index != STATUS_C
         {
             registers[usize::from(index)] = byte;

@@ -1,16 +1,14 @@
 //! The devices as a BIOS uses them, through their ports.
 
-use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
-
-use vm_memory::{Bytes, GuestAddress};
 
 use super::*;
 use crate::devices::firmware::{ConfigItems, MemoryFile};
 use crate::devices::pci::PciRoot;
-use crate::interrupt::IrqLine;
 use crate::memory::HugePages;
 use crate::memory::layout::Platform;
+use crate::testing::{TestEdges, TestMemory};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// Addresses in the guest.
@@ -26,22 +24,13 @@ struct Machine {
     interrupts: Receiver<()>,
 }
 
-struct Line(Sender<()>);
-
-impl IrqLine for Line {
-    fn trigger(&self) -> Result<(), InterruptError> {
-        let _ = self.0.send(());
-        Ok(())
-    }
-}
-
 impl Machine {
     /// Its configuration has the files 0x20 (three bytes), 0x21 (the picture) and 0x22 (four bytes at [`ROM`]).
     fn new() -> Self {
         let ram = GuestRam::for_platform(Platform::Bios, 128 << 20, HugePages::None);
         let ram = Arc::new(ram.unwrap());
         let ((power, events), (line, interrupts)) = (channel(), channel());
-        let line = Arc::new(Line(line));
+        let line = Arc::new(TestEdges(line));
         let rom = MemoryFile {
             name: "rom",
             address: ROM,
@@ -81,9 +70,15 @@ impl Machine {
         let request = u128::from(control) << 96 | u128::from(len) << 64 | u128::from(buffer);
         self.ram.write(REQUEST, &request.to_be_bytes()).unwrap();
         self.pio.write(0x518, &(REQUEST as u32).to_be_bytes());
-        let result = memory.read_obj(GuestAddress(REQUEST)).unwrap();
-        let bytes = memory.read_obj(GuestAddress(BUFFER)).unwrap();
-        (u32::from_be_bytes(result), bytes)
+        let result = u32::from_be_bytes(memory.value_at(REQUEST));
+        (result, memory.value_at(BUFFER))
+    }
+
+    /// A new machine with the BIOS state of this one.
+    fn restored(&self) -> Self {
+        let other = Self::new();
+        other.ports.restore_bios(&self.ports.save_bios().unwrap());
+        other
     }
 }
 
@@ -99,10 +94,7 @@ fn cmos_memory_has_the_size_of_ram_and_keeps_writes_until_a_reset() {
     assert_eq!([0x30, 0x31].map(|at| machine.cmos(at)), [0xff, 0xff]);
     machine.pio.write(0x70, &[0x8f, 0x0a]);
     machine.pio.write(0x67a, &[0x20, 0x01]);
-    let other = Machine::new();
-    other
-        .ports
-        .restore_bios(&machine.ports.save_bios().unwrap());
+    let other = machine.restored();
     assert_eq!((other.cmos(0x0f), other.read(0x67a)), (0x0a, [0x20, 0x01]));
     other.ports.reset();
     assert_eq!((other.cmos(0x0f), other.read(0x67a)), (0, [0, 0]));
@@ -115,10 +107,7 @@ fn the_periodic_interrupt_waits_for_its_acknowledgment_and_is_repeated_after_a_r
     machine.interrupts.recv_timeout(TIMEOUT).unwrap();
     let unacknowledged = machine.interrupts.recv_timeout(Duration::from_millis(20));
     assert!(unacknowledged.is_err());
-    let other = Machine::new();
-    other
-        .ports
-        .restore_bios(&machine.ports.save_bios().unwrap());
+    let other = machine.restored();
     other.ports.resume().unwrap();
     other.interrupts.try_recv().unwrap();
     assert_eq!((other.cmos(0x0b), other.cmos(0x0c)), (0x42, 0xc0));

@@ -18,7 +18,7 @@ mod store;
 use std::io;
 use std::path::PathBuf;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::{Builder, JoinHandle};
 
 use godwit_proto::state::firmware::VariableFlashState;
@@ -27,6 +27,7 @@ use crate::bus::BusDevice;
 use crate::devices::state_disk::{Health, RETRY_INTERVAL, StateDisk};
 use crate::fence::Stall;
 use crate::jail::calls::{Part, confine_thread};
+use crate::locked;
 use crate::memory::layout::VARIABLES_BYTES;
 
 use chip::{Chip, PAGE};
@@ -142,7 +143,7 @@ impl VariableFlash {
         let (flash, (wake, woken)) = (self.clone(), mpsc::sync_channel(1));
         let save = move || flash.keep_saving(&woken);
         let thread = Builder::new().name("uefi-variables".into()).spawn(save)?;
-        *self.saver() = Some(Saver { wake, thread });
+        *locked(&self.saver) = Some(Saver { wake, thread });
         Ok(())
     }
 
@@ -159,7 +160,7 @@ impl VariableFlash {
 
     /// Returns when the file is no longer used. The guest may have lost the right to use it.
     pub(crate) fn end(&self) {
-        let Some(Saver { wake, thread }) = self.saver().take() else {
+        let Some(Saver { wake, thread }) = locked(&self.saver).take() else {
             return;
         };
         drop(wake);
@@ -189,7 +190,7 @@ impl VariableFlash {
             Some(file) if file.fence.is_closed() => return true,
             Some(file) => write_pages(file, chip),
         };
-        self.health().note(
+        locked(&self.health).note(
             "the UEFI variables",
             written.as_ref().err(),
             chip.stall.is_some(),
@@ -203,11 +204,7 @@ impl VariableFlash {
 
     /// The statistics of the file, from which the daemon learns why the VM waits. `None` until a write has failed.
     pub(crate) fn counters(&self) -> Option<[(&'static str, u64); 4]> {
-        self.health().counters()
-    }
-
-    fn health(&self) -> MutexGuard<'_, Health> {
-        self.health.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.health).counters()
     }
 
     fn stall(&self) -> Option<Stall> {
@@ -231,11 +228,7 @@ impl VariableFlash {
     }
 
     fn chip(&self) -> MutexGuard<'_, Chip> {
-        self.chip.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn saver(&self) -> MutexGuard<'_, Option<Saver>> {
-        self.saver.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.chip)
     }
 }
 
@@ -261,7 +254,7 @@ impl BusDevice for VariableFlash {
         let mut chip = self.chip();
         if chip.write(offset as usize, data) && self.write_out(&mut chip) {
             chip.stall = self.stall();
-            if let Some(saver) = &*self.saver() {
+            if let Some(saver) = &*locked(&self.saver) {
                 // A full channel wakes it too.
                 let _ = saver.wake.try_send(());
             }

@@ -185,14 +185,10 @@ fn a_file_of_another_size_or_content_is_refused_with_what_to_do() {
 struct Blockable(AtomicBool);
 
 impl DiskMirror for Blockable {
-    fn reread(
-        &self,
-        _: std::ops::Range<u64>,
-        _: &dyn Fn() -> bool,
-    ) -> Option<std::io::Result<Vec<u8>>> {
+    fn reread(&self, _: Range<u64>, _: &dyn Fn() -> bool) -> Option<io::Result<Vec<u8>>> {
         None
     }
-    fn bypass(&self, _: &[std::ops::Range<u64>]) -> Option<Arc<()>> {
+    fn bypass(&self, _: &[Range<u64>]) -> Option<Arc<()>> {
         (!self.is_blocked()).then(Arc::default)
     }
 

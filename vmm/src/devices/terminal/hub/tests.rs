@@ -1,5 +1,7 @@
 use super::*;
 use crate::devices::serial::test_port as port;
+use crate::testing::read;
+use godwit_testkit::until;
 use std::time::Instant;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -106,15 +108,10 @@ fn input_of_clients_reaches_a_full_port_in_order() {
     let start = Instant::now();
     while got.len() < sent.len() {
         assert!(start.elapsed() < TIMEOUT, "only {} bytes came", got.len());
-        let mut status = [0];
-        pio.read(0x3fd, &mut status);
-        if status[0] & 1 == 0 {
-            std::thread::yield_now();
-            continue;
+        match read::<1>(&pio, 0x3fd)[0] & 1 {
+            0 => std::thread::yield_now(),
+            _ => got.extend(read::<1>(&pio, 0x3f8)),
         }
-        let mut byte = [0];
-        pio.read(0x3f8, &mut byte);
-        got.push(byte[0]);
     }
     assert_eq!(got, sent);
 }
@@ -140,14 +137,8 @@ fn too_many_clients_are_turned_away() {
         .collect();
     assert!(is_over(client(&hub)));
     admitted.pop();
-    let start = Instant::now();
     // The hub notices only after a moment that a client has left.
-    loop {
-        if !is_over(client(&hub)) {
-            break;
-        }
-        assert!(start.elapsed() < TIMEOUT);
-    }
+    until("another client is admitted", || !is_over(client(&hub)));
 }
 
 #[test]

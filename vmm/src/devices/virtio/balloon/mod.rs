@@ -71,25 +71,16 @@ impl BalloonHandle {
 
     /// The values for [`DeviceStats`], none of them above `most`.
     pub(crate) fn values(&self, most: u64) -> [(&'static str, u64); 4] {
-        let Shared {
-            state,
-            total_bytes,
-            available_bytes,
-        } = *self.lock();
+        let shared = self.lock();
+        let bytes = |pages: u32| u64::from(pages) * PAGE_SIZE;
+        let requested = bytes(shared.state.requested_pages);
+        let actual = bytes(shared.state.actual_pages);
+        let available = shared.available_bytes.min(shared.total_bytes);
         [
-            (
-                DeviceStats::BALLOON_REQUESTED,
-                u64::from(state.requested_pages) * PAGE_SIZE,
-            ),
-            (
-                DeviceStats::BALLOON_ACTUAL,
-                u64::from(state.actual_pages) * PAGE_SIZE,
-            ),
-            (DeviceStats::GUEST_TOTAL, total_bytes),
-            (
-                DeviceStats::GUEST_AVAILABLE,
-                available_bytes.min(total_bytes),
-            ),
+            (DeviceStats::BALLOON_REQUESTED, requested),
+            (DeviceStats::BALLOON_ACTUAL, actual),
+            (DeviceStats::GUEST_TOTAL, shared.total_bytes),
+            (DeviceStats::GUEST_AVAILABLE, available),
         ]
         .map(|(name, value)| (name, value.min(most)))
     }
@@ -113,6 +104,17 @@ impl Balloon {
 
     pub(crate) fn handle(&self) -> BalloonHandle {
         self.handle.clone()
+    }
+
+    fn service(&self, features: u64) -> BalloonService {
+        BalloonService {
+            handle: self.handle(),
+            discarder: self.discarder.clone(),
+            has_statistics: features & STATISTICS != 0,
+            statistics_read: None,
+            report_waits_since: None,
+            inflate_waits_since: None,
+        }
     }
 }
 
@@ -146,20 +148,9 @@ impl VirtioDevice for Balloon {
     }
 
     fn activate(&mut self, activation: Activation) -> Result<(), ActivateError> {
-        let service = BalloonService {
-            handle: self.handle(),
-            discarder: self.discarder.clone(),
-            has_statistics: activation.features & STATISTICS != 0,
-            statistics_read: None,
-            report_waits_since: None,
-            inflate_waits_since: None,
-        };
-        self.worker = Some(Requests::start(
-            "virtio-balloon",
-            DeviceType::Balloon,
-            service,
-            activation,
-        )?);
+        let service = self.service(activation.features);
+        let worker = Requests::start("virtio-balloon", DeviceType::Balloon, service, activation)?;
+        self.worker = Some(worker);
         Ok(())
     }
 
@@ -177,22 +168,13 @@ impl VirtioDevice for Balloon {
 
     fn reset(&mut self) {
         let mut shared = self.handle.lock();
-        let state = BalloonState {
-            requested_pages: shared.state.requested_pages,
-            ..BalloonState::default()
-        };
-        *shared = Shared {
-            state,
-            ..Shared::default()
-        };
+        let requested_pages = std::mem::take(&mut *shared).state.requested_pages;
+        shared.state.requested_pages = requested_pages;
     }
 
     fn save(&self) -> Vec<u8> {
-        self.handle
-            .lock()
-            .state
-            .encode()
-            .expect("the record has a small fixed size")
+        let state = self.handle.lock().state;
+        state.encode().expect("the record has a small fixed size")
     }
 
     fn restore(&mut self, state: &[u8]) -> Result<(), RestoreError> {
@@ -238,12 +220,8 @@ impl Service for BalloonService {
 impl BalloonService {
     /// The guest never lists these pages again.
     fn inflate(&mut self, list: &[u8]) -> Answer {
-        let mut pages: Vec<u64> = list
-            .as_chunks()
-            .0
-            .iter()
-            .map(|page| u32::from_le_bytes(*page).into())
-            .collect();
+        let pages = list.as_chunks().0.iter().copied().map(u32::from_le_bytes);
+        let mut pages = Vec::from_iter(pages.map(u64::from));
         pages.sort_unstable();
         let mut runs = pages.chunk_by(|page, next| page + 1 == *next);
         let is_done = runs.all(|run| {

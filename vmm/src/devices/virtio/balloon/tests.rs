@@ -1,8 +1,6 @@
-use vm_memory::{Bytes, GuestAddress};
-
 use super::*;
-use crate::memory::iovec::Segment;
 use crate::memory::{GuestRam, HugePages};
+use crate::testing::{TestMemory, segment};
 
 const MIB: u64 = 1 << 20;
 
@@ -10,62 +8,37 @@ const MIB: u64 = 1 << 20;
 fn full() -> (Arc<GuestRam>, BalloonService) {
     let ram = Arc::new(GuestRam::allocate(16 * MIB, HugePages::None).unwrap());
     ram.write(0, &vec![7; 16 << 20]).unwrap();
-    let service = BalloonService {
-        handle: BalloonHandle::default(),
-        discarder: Discarder::new(&ram),
-        has_statistics: true,
-        statistics_read: None,
-        report_waits_since: None,
-        inflate_waits_since: None,
-    };
+    let service = Balloon::new(Discarder::new(&ram)).service(STATISTICS);
     (ram, service)
 }
 
 fn report(address: u64, len: u32) -> Chain {
     Chain {
-        writable: vec![Segment {
-            address: GuestAddress(address),
-            len,
-        }],
+        writable: vec![segment(address, len)],
         ..Chain::default()
     }
-}
-
-fn byte(ram: &GuestRam, address: u64) -> u8 {
-    ram.memory().read_obj(GuestAddress(address)).unwrap()
 }
 
 #[test]
 fn only_whole_reported_pages_return_to_the_host() {
     let (ram, mut service) = full();
-    assert!(matches!(
-        service.take_report(&report(4 * MIB - 1, (2 << 20) + 2)),
-        Answer::Done(0)
-    ));
+    let unaligned = report(4 * MIB - 1, (2 << 20) + 2);
+    assert_eq!(service.take_report(&unaligned), Answer::Done(0));
     assert_eq!(ram.resident_bytes(), 14 * MIB);
-    assert_eq!(
-        [4 * MIB - 1, 4 * MIB, 6 * MIB - 1, 6 * MIB].map(|at| byte(&ram, at)),
-        [7, 0, 0, 7]
-    );
+    let edges = [4 * MIB - 1, 4 * MIB, 6 * MIB - 1, 6 * MIB];
+    let bytes = edges.map(|at| ram.memory().value_at::<u8>(at));
+    assert_eq!(bytes, [7, 0, 0, 7]);
 }
 
 #[test]
 fn a_report_waits_for_a_migration_and_then_leaves_memory_alone() {
     let (ram, mut service) = full();
     let migration = ram.untracked_writers().suspend();
-    assert!(matches!(
-        service.take_report(&report(0, 2 << 20)),
-        Answer::Later(_)
-    ));
+    let later = Answer::Later(REPORT_RETRY);
+    assert_eq!(service.take_report(&report(0, 2 << 20)), later);
     service.report_waits_since = Instant::now().checked_sub(REPORT_PATIENCE);
-    assert!(matches!(
-        service.take_report(&report(0, 2 << 20)),
-        Answer::Done(0)
-    ));
-    assert!(matches!(
-        service.inflate(&5_u32.to_le_bytes()),
-        Answer::Later(_)
-    ));
+    assert_eq!(service.take_report(&report(0, 2 << 20)), Answer::Done(0));
+    assert_eq!(service.inflate(&5_u32.to_le_bytes()), later);
     assert_eq!(ram.resident_bytes(), 16 * MIB);
     drop(migration);
     service.take_report(&report(0, 2 << 20));

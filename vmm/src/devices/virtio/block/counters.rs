@@ -4,22 +4,36 @@ use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use crate::devices::virtio::counter::Counter;
+
 /// Counters of one disk since it was opened. Each is exact, but they are not read at the same
 /// moment.
 #[derive(Debug, Default)]
 pub(crate) struct BlockCounters {
-    pub(super) reads: AtomicU64,
-    pub(super) read_bytes: AtomicU64,
-    pub(super) writes: AtomicU64,
-    pub(super) write_bytes: AtomicU64,
-    pub(super) flushes: AtomicU64,
-    pub(super) discards: AtomicU64,
-    pub(super) rejected: AtomicU64,
-    pub(super) io_errors: AtomicU64,
-    pub(super) no_space: AtomicU64,
-    pub(super) space_waits: AtomicU64,
-    pub(super) space_waits_ended: AtomicU64,
-    pub(super) throttled: AtomicU64,
+    /// Reads that succeeded.
+    pub(crate) reads: Counter,
+    /// Bytes read.
+    pub(crate) read_bytes: Counter,
+    /// Writes that succeeded.
+    pub(crate) writes: Counter,
+    /// Bytes written.
+    pub(crate) write_bytes: Counter,
+    /// Flushes that succeeded.
+    pub(crate) flushes: Counter,
+    /// Discard requests that succeeded.
+    pub(crate) discards: Counter,
+    /// Requests that failed because the driver's request was invalid.
+    pub(crate) rejected: Counter,
+    /// Requests that failed because the host's storage failed.
+    pub(crate) io_errors: Counter,
+    /// The part of `io_errors` that failed because the host had no space left.
+    pub(crate) no_space: Counter,
+    /// How often the disk began to wait for free space on the host.
+    pub(crate) space_waits: Counter,
+    /// How many of those waits have ended.
+    pub(crate) space_waits_ended: Counter,
+    /// How often the disk reached a rate limit.
+    pub(crate) throttled: Counter,
     /// The time since the guest last got an error of the host's storage.
     pub(crate) since_error: Wait,
     /// The time since such an error was last retried instead.
@@ -80,47 +94,4 @@ impl BlockCounters {
     pub(crate) fn stall_time(&self) -> Duration {
         self.answer_wait.time().max(self.flush_wait.time())
     }
-}
-
-macro_rules! readers {
-    ($($(#[$doc:meta])* $name:ident),* $(,)?) => {
-        impl BlockCounters {
-            $($(#[$doc])*
-            pub(crate) fn $name(&self) -> u64 {
-                self.$name.load(Ordering::Relaxed)
-            })*
-        }
-    };
-}
-
-readers! {
-    /// Reads that succeeded.
-    reads,
-    /// Bytes read.
-    read_bytes,
-    /// Writes that succeeded.
-    writes,
-    /// Bytes written.
-    write_bytes,
-    /// Flushes that succeeded.
-    flushes,
-    /// Discard requests that succeeded.
-    discards,
-    /// Requests that failed because the driver's request was invalid.
-    rejected,
-    /// Requests that failed because the host's storage failed.
-    io_errors,
-    /// The part of `io_errors` that failed because the host had no space left.
-    no_space,
-    /// How often the disk began to wait for free space on the host.
-    space_waits,
-    /// How many of those waits have ended.
-    space_waits_ended,
-    /// How often the disk reached a rate limit.
-    throttled,
-}
-
-/// Adds to a counter.
-pub(super) fn add(counter: &AtomicU64, amount: u64) {
-    counter.fetch_add(amount, Ordering::Relaxed);
 }

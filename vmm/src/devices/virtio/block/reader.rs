@@ -3,7 +3,6 @@
 use std::io;
 use std::time::Duration;
 
-use super::counters::add;
 use super::engine::{Engine, Progress};
 use super::worker::Shared;
 use crate::devices::virtio::chain;
@@ -39,13 +38,13 @@ impl DiskReader {
     /// Counts a request that transferred `bytes` against the rate limits.
     pub(crate) fn charge(&self, bytes: u64) {
         if self.shared.account.charge(bytes) {
-            add(&self.shared.counters.throttled, 1);
+            self.shared.counters.throttled.add(1);
         }
     }
 
     /// Counts a request that was refused without being tried.
     pub(crate) fn count_rejected(&self) {
-        add(&self.shared.counters.rejected, 1);
+        self.shared.counters.rejected.add(1);
     }
 
     /// Fills `segments` from byte `offset` on. Behind the end of the disk there are zeros, of which the caller asks for few.
@@ -67,12 +66,12 @@ impl DiskReader {
         let counters = &self.shared.counters;
         match result {
             Ok(_) => {
-                add(&counters.reads, 1);
-                add(&counters.read_bytes, bytes);
+                counters.reads.add(1);
+                counters.read_bytes.add(bytes);
                 Ok(())
             }
             Err(error) => {
-                add(&counters.io_errors, 1);
+                counters.io_errors.add(1);
                 let disk = &self.shared.id;
                 tracing::error!(disk, offset, bytes, %error, "disk I/O failed");
                 Err(error)

@@ -8,7 +8,7 @@
 use std::io;
 use std::sync::Arc;
 
-use super::counters::{BlockCounters, add};
+use super::counters::BlockCounters;
 use super::frontend::{Frontend, Origin};
 use crate::fence::{Fence, Stall};
 
@@ -31,7 +31,7 @@ pub(super) struct SpaceWait {
 impl SpaceWait {
     /// Stops the vCPUs until the wait ends.
     pub(super) fn stall(&mut self, fence: &Arc<Fence>, counters: Arc<BlockCounters>) {
-        add(&counters.space_waits, 1);
+        counters.space_waits.add(1);
         self.stall = Some((fence.stall(), counters));
     }
 
@@ -61,7 +61,7 @@ impl SpaceWait {
 impl Drop for SpaceWait {
     fn drop(&mut self) {
         if let Some((_, counters)) = &self.stall {
-            add(&counters.space_waits_ended, 1);
+            counters.space_waits_ended.add(1);
         }
     }
 }

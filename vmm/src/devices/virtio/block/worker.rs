@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 
 use super::DiskRoute;
 use super::config::QUEUE_SIZE;
-use super::counters::{BlockCounters, add};
+use super::counters::BlockCounters;
 use super::disk::Disk;
 use super::engine::{Engine, Progress};
 use super::frontend::{Frontend, Origin, Request};
@@ -119,7 +119,7 @@ pub(super) struct Shared {
 impl Shared {
     /// Counts and logs an invalid request.
     pub(super) fn reject(&self, refusal: Refusal) -> Refusal {
-        add(&self.counters.rejected, 1);
+        self.counters.rejected.add(1);
         tracing::warn!(disk = self.id, %refusal, "rejected a request from the guest driver");
         refusal
     }
@@ -495,7 +495,7 @@ impl BlockWorker {
             _ => 0,
         };
         if self.space_wait.is_none() && self.shared.account.charge(bytes) {
-            add(&self.shared.counters.throttled, 1);
+            self.shared.counters.throttled.add(1);
         }
     }
 

@@ -260,11 +260,8 @@ fn control_requests_are_answered_and_a_broken_one_needs_a_reset() {
     for (kind, room) in [(0u32, 1), (1, 5), (2, 5)] {
         machine.memory.put(COMMAND, &kind.to_le_bytes());
         machine.memory.put(RESPONSE, &[0xff]);
-        driver.offer(
-            &mut rings[0],
-            0,
-            &[(COMMAND, 24, false), (RESPONSE, room, true)],
-        );
+        let buffers = [(COMMAND, 24, false), (RESPONSE, room, true)];
+        driver.offer(&mut rings[0], 0, &buffers);
         assert_eq!(driver.wait_used(&mut rings[0]), (0, room));
         assert_eq!(machine.memory.value_at::<u8>(RESPONSE), 0);
     }

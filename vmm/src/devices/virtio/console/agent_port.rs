@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::io;
 use std::ops::ControlFlow;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::Instant;
 
 use godwit_proto::record::Record;
@@ -20,6 +20,7 @@ use crate::devices::virtio::{
     ActivateError, Activation, ActiveQueue, DeviceType, QueuePosition, RestoreError, VirtioDevice,
     VirtioInterrupt,
 };
+use crate::locked;
 use crate::memory::GuestMemory;
 
 /// The name by which udev starts the agent.
@@ -58,7 +59,7 @@ impl AgentChannel {
     /// Whether a program in the guest has the port open.
     #[must_use]
     pub fn is_open(&self) -> bool {
-        self.state().is_open
+        locked(&self.state).is_open
     }
 
     /// Queues bytes for the guest, even while it is paused. Returns false, and queues nothing, if too many are waiting.
@@ -73,12 +74,10 @@ impl AgentChannel {
         let timeout = deadline.saturating_duration_since(Instant::now());
         let waited = self
             .arrived
-            .wait_timeout_while(self.state(), timeout, |state| state.output.is_empty());
+            .wait_timeout_while(locked(&self.state), timeout, |state| {
+                state.output.is_empty()
+            });
         std::mem::take(&mut waited.unwrap_or_else(PoisonError::into_inner).0.output)
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -86,7 +85,7 @@ struct Output(Arc<AgentChannel>);
 
 impl Sink for Output {
     fn write(&mut self, bytes: &[u8]) {
-        let output = &mut self.0.state().output;
+        let output = &mut locked(&self.0.state).output;
         output.extend(bytes.iter().take(MAX_OUTPUT_BYTES - output.len()));
         self.0.arrived.notify_all();
     }
@@ -178,12 +177,12 @@ impl VirtioDevice for AgentPort {
     }
 
     fn reset(&mut self) {
-        *self.channel.state() = State::default();
+        *locked(&self.channel.state) = State::default();
         self.channel.inbox.set_content(Vec::new());
     }
 
     fn save(&self) -> Vec<u8> {
-        let state = self.channel.state();
+        let state = locked(&self.channel.state);
         let saved = AgentPortState {
             pending: state.pending.clone().into(),
             is_open: state.is_open,
@@ -209,7 +208,7 @@ impl VirtioDevice for AgentPort {
                 "the guest agent's port has too much pending input".into(),
             ));
         }
-        *self.channel.state() = State {
+        *locked(&self.channel.state) = State {
             pending: pending.into(),
             is_open,
             output: Vec::new(),
@@ -233,7 +232,7 @@ impl PortWorker {
     /// Takes the driver's control messages, and passes it the responses.
     fn exchange(&mut self, poller: &mut Poller) -> Result<(), RingError> {
         let (chain, memory) = (&mut self.chain, &self.memory);
-        let mut state = self.channel.state();
+        let mut state = locked(&self.channel.state);
         let mut budget = QUEUE_SIZES[3];
         while budget > 0 && self.transmit.pop(chain, memory)? {
             budget -= 1;

@@ -1,7 +1,7 @@
 //! The console, as the transport sees it, and the handle through which the rest of the VMM uses it.
 
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use vmm_sys_util::eventfd::EventFd;
 
@@ -17,6 +17,7 @@ use crate::devices::virtio::{
     ActivateError, Activation, ActiveQueue, DeviceType, QueuePosition, RestoreError, VirtioDevice,
     VirtioInterrupt,
 };
+use crate::locked;
 
 /// The configuration space has the terminal's size (5.3.3).
 const F_SIZE: u64 = 1 << 0;
@@ -46,12 +47,6 @@ struct Shared {
     window: Mutex<Window>,
 }
 
-impl Shared {
-    fn window(&self) -> MutexGuard<'_, Window> {
-        self.window.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 /// A virtio console. Idle until a driver activates it.
 pub struct Console {
     shared: Arc<Shared>,
@@ -69,7 +64,7 @@ impl ConsoleHandle {
     /// Informs the driver about a new size of the terminal. Does nothing if the console was created
     /// without a size.
     pub fn resize(&self, size: WindowSize) {
-        let mut window = self.0.window();
+        let mut window = locked(&self.0.window);
         if window.size == size {
             return;
         }
@@ -117,7 +112,7 @@ impl Console {
 
     /// Sends the output through `gate`.
     pub(crate) fn gate_by(&self, gate: &Arc<OutputGate>) {
-        let mut sink = self.sink.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sink = locked(&self.sink);
         *sink = gate.wrap(std::mem::take(&mut *sink));
     }
 }
@@ -136,7 +131,7 @@ impl VirtioDevice for Console {
     }
 
     fn read_config(&self, offset: u64, data: &mut [u8]) {
-        let size = self.shared.window().size;
+        let size = locked(&self.shared.window).size;
         let mut space = [0; CONFIG_SIZE];
         space[..2].copy_from_slice(&size.columns.to_le_bytes());
         space[2..4].copy_from_slice(&size.rows.to_le_bytes());
@@ -150,7 +145,7 @@ impl VirtioDevice for Console {
         let (inbox, sink) = (self.shared.inbox.clone(), self.sink.clone());
         let handler = ConsoleWorker::new(queues, &activation, inbox, sink);
         self.worker = Some(Worker::start(device, "virtio-console", handler)?);
-        self.shared.window().interrupt = Some(activation.interrupt);
+        locked(&self.shared.window).interrupt = Some(activation.interrupt);
         self.shared.inbox.open();
         Ok(())
     }
@@ -158,7 +153,7 @@ impl VirtioDevice for Console {
     fn park(&mut self, pause: Pause) -> Option<Vec<QueuePosition>> {
         if pause == Pause::Full {
             self.shared.inbox.close();
-            self.shared.window().interrupt = None;
+            locked(&self.shared.window).interrupt = None;
         }
         Some(self.worker.as_ref()?.park().positions())
     }
@@ -172,18 +167,21 @@ impl VirtioDevice for Console {
             return Vec::new();
         };
         self.shared.inbox.close();
-        self.shared.window().interrupt = None;
+        locked(&self.shared.window).interrupt = None;
         worker.stop().into_queues().into()
     }
 
     fn save(&self) -> Vec<u8> {
-        persist::save(self.shared.window().size, self.shared.inbox.content())
+        persist::save(
+            locked(&self.shared.window).size,
+            self.shared.inbox.content(),
+        )
     }
 
     fn restore(&mut self, state: &[u8]) -> Result<(), RestoreError> {
         let (size, input) = persist::restore(state)
             .map_err(|error| RestoreError::new(DeviceType::Console, error))?;
-        self.shared.window().size = size;
+        locked(&self.shared.window).size = size;
         self.shared.inbox.set_content(input);
         Ok(())
     }

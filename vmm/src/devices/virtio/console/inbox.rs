@@ -2,11 +2,12 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 
 use vmm_sys_util::eventfd::{EFD_NONBLOCK, EventFd};
 
 use crate::devices::terminal::InputPort;
+use crate::locked;
 
 /// Most bytes of input that are buffered for the driver.
 pub(super) const CAPACITY: usize = 64 << 10;
@@ -43,7 +44,7 @@ impl Inbox {
 
     /// Accepts input from now on.
     pub(super) fn open(&self) {
-        let mut state = self.state();
+        let mut state = locked(&self.state);
         state.open = true;
         if std::mem::take(&mut state.wanted) {
             signal(&self.space);
@@ -52,12 +53,12 @@ impl Inbox {
 
     /// Stops accepting input; after this call the content can only shrink.
     pub(super) fn close(&self) {
-        self.state().open = false;
+        locked(&self.state).open = false;
     }
 
     /// Appends all of `bytes` or nothing, even while the queue is closed.
     pub(super) fn push(&self, bytes: &[u8]) -> bool {
-        let mut state = self.state();
+        let mut state = locked(&self.state);
         let fits = state.bytes.len() + bytes.len() <= CAPACITY;
         if fits {
             state.bytes.extend(bytes);
@@ -68,7 +69,7 @@ impl Inbox {
 
     /// Moves up to `limit` bytes of the content to the end of `into`.
     pub(super) fn take(&self, limit: usize, into: &mut Vec<u8>) {
-        let mut state = self.state();
+        let mut state = locked(&self.state);
         let count = limit.min(state.bytes.len());
         into.extend(state.bytes.drain(..count));
         if state.open && count > 0 && std::mem::take(&mut state.wanted) {
@@ -77,29 +78,25 @@ impl Inbox {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.state().bytes.is_empty()
+        locked(&self.state).bytes.is_empty()
     }
 
     /// A copy of the content, oldest first.
     pub(super) fn content(&self) -> Vec<u8> {
-        self.state().bytes.iter().copied().collect()
+        locked(&self.state).bytes.iter().copied().collect()
     }
 
     /// Replaces the content by at most [`CAPACITY`] bytes.
     pub(super) fn set_content(&self, bytes: Vec<u8>) {
         assert!(bytes.len() <= CAPACITY);
-        self.state().bytes = bytes.into();
+        locked(&self.state).bytes = bytes.into();
         signal(&self.arrived);
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl InputPort for Inbox {
     fn offer(&self, bytes: &[u8]) -> usize {
-        let mut state = self.state();
+        let mut state = locked(&self.state);
         let room = match state.open {
             true => CAPACITY - state.bytes.len(),
             false => 0,

@@ -1,11 +1,12 @@
 //! Changes of the pointer on their way from a viewer to the worker.
 
 use std::io;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 
 use vmm_sys_util::eventfd::{EFD_NONBLOCK, EventFd};
 
 use super::waiting::{Event, Pointer, Waiting};
+use crate::locked;
 
 #[derive(Default)]
 struct State {
@@ -34,20 +35,20 @@ impl Inbox {
 
     /// Accepts changes from now on, also while the guest is paused.
     pub(super) fn open(&self) {
-        self.state().has_driver = true;
+        locked(&self.state).has_driver = true;
     }
 
     /// Returns to the state without a driver.
     pub(super) fn reset(&self) {
-        *self.state() = State::default();
+        *locked(&self.state) = State::default();
     }
 
     pub(super) fn has_driver(&self) -> bool {
-        self.state().has_driver
+        locked(&self.state).has_driver
     }
 
     pub(super) fn push(&self, pointer: Pointer) {
-        let mut state = self.state();
+        let mut state = locked(&self.state);
         if !state.has_driver {
             return;
         }
@@ -59,28 +60,24 @@ impl Inbox {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.state().waiting.changes.is_empty()
+        locked(&self.state).waiting.changes.is_empty()
     }
 
     pub(super) fn take(&self) -> Option<Event> {
-        self.state().waiting.take()
+        locked(&self.state).waiting.take()
     }
 
     pub(super) fn content(&self) -> Waiting {
-        self.state().waiting.clone()
+        locked(&self.state).waiting.clone()
     }
 
     pub(super) fn set_content(&self, waiting: Waiting) {
-        self.state().waiting = waiting;
+        locked(&self.state).waiting = waiting;
         self.signal();
     }
 
     /// A write fails only when the counter is full, and then the event is signalled already.
     fn signal(&self) {
         let _ = self.arrived.write(1);
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

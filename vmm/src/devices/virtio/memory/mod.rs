@@ -3,7 +3,7 @@
 #[cfg(test)]
 mod tests;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use godwit_proto::PageSet;
 use godwit_proto::hardware::MEMORY_BLOCK_BYTES as BLOCK;
@@ -16,6 +16,7 @@ use super::worker::{Worker, WorkerControl};
 use super::{ActivateError, Activation, ActiveQueue, DeviceType, RestoreError, VirtioDevice};
 use crate::devices::Pause;
 use crate::devices::virtio::QueuePosition;
+use crate::locked;
 use crate::memory::GuestMemory;
 use crate::memory::discard::Discarder;
 use crate::memory::layout::RamRange;
@@ -56,29 +57,25 @@ pub(crate) struct MemoryHandle {
 }
 
 impl MemoryHandle {
-    fn lock(&self) -> MutexGuard<'_, Blocks> {
-        self.blocks.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Sets how much the guest is to have. The driver must be notified afterwards.
     pub(crate) fn request(&self, bytes: u64) {
-        self.lock().requested = bytes.min(self.range.len) / BLOCK;
+        locked(&self.blocks).requested = bytes.min(self.range.len) / BLOCK;
     }
 
     /// The bytes that the guest has, and those that it has or may take.
     pub(crate) fn bytes(&self) -> (u64, u64) {
-        let blocks = self.lock();
+        let blocks = locked(&self.blocks);
         let plugged = blocks.plugged.count();
         (plugged * BLOCK, plugged.max(blocks.requested) * BLOCK)
     }
 
     /// For a reset of the machine, which clears the memory. A reset of the device alone keeps the blocks (5.15.5.2).
     pub(crate) fn unplug_all(&self) {
-        self.lock().plugged.clear();
+        locked(&self.blocks).plugged.clear();
     }
 
     fn execute(&self, kind: u16, address: u64, count: u64) -> (Reply, u16) {
-        let mut blocks = self.lock();
+        let mut blocks = locked(&self.blocks);
         let offset = address.wrapping_sub(self.range.start);
         let is_inside = count > 0
             && offset.is_multiple_of(BLOCK)
@@ -185,35 +182,23 @@ impl VirtioDevice for MemoryDevice {
     }
 
     fn read_config(&self, offset: u64, data: &mut [u8]) {
-        let (RamRange { start, len }, blocks) = (self.handle.range, self.handle.lock());
-        let space = [
-            BLOCK,
-            0,
-            start,
-            len,
-            len,
-            blocks.plugged.count() * BLOCK,
-            blocks.requested * BLOCK,
-        ]
-        .map(u64::to_le_bytes);
+        let (RamRange { start, len }, blocks) = (self.handle.range, locked(&self.handle.blocks));
+        let [plugged, requested] = [blocks.plugged.count(), blocks.requested].map(|n| n * BLOCK);
+        let space = [BLOCK, 0, start, len, len, plugged, requested].map(u64::to_le_bytes);
         read_config(space.as_flattened(), offset, data);
     }
 
     fn activate(&mut self, activation: Activation) -> Result<(), ActivateError> {
         let is_behind = {
-            let blocks = self.handle.lock();
+            let blocks = locked(&self.handle.blocks);
             blocks.plugged.count() != blocks.requested
         };
         // After a migration, which has answered with "busy", Linux would wait for 50 seconds.
         if is_behind && let Err(error) = activation.interrupt.config_changed() {
             tracing::warn!(%error, "cannot notify the guest driver");
         }
-        self.worker = Some(Requests::start(
-            "virtio-mem",
-            DeviceType::Memory,
-            self.handle(),
-            activation,
-        )?);
+        let worker = Requests::start("virtio-mem", DeviceType::Memory, self.handle(), activation)?;
+        self.worker = Some(worker);
         Ok(())
     }
 
@@ -230,7 +215,7 @@ impl VirtioDevice for MemoryDevice {
     }
 
     fn save(&self) -> Vec<u8> {
-        let blocks = self.handle.lock();
+        let blocks = locked(&self.handle.blocks);
         let state = MemoryDeviceState {
             requested_blocks: blocks.requested,
             plugged: blocks.plugged.runs().collect(),
@@ -255,7 +240,7 @@ impl VirtioDevice for MemoryDevice {
                 .ok_or_else(|| invalid("its blocks are out of order or out of range".into()))?;
             plugged.insert_run(first, count);
         }
-        *self.handle.lock() = Blocks {
+        *locked(&self.handle.blocks) = Blocks {
             requested: state.requested_blocks.min(all),
             plugged,
         };

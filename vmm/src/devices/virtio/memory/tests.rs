@@ -34,11 +34,8 @@ fn a_guest_gets_no_more_than_it_was_given_and_only_in_its_range() {
         (STATE, start + 63 * BLOCK, 2),
         (9, start, 1),
     ] {
-        assert_eq!(
-            handle.execute(kind, address, count).0,
-            Reply::Error,
-            "{kind} {address:#x} {count}"
-        );
+        let (reply, _) = handle.execute(kind, address, count);
+        assert_eq!(reply, Reply::Error, "{kind} {address:#x} {count}");
     }
     assert_eq!(handle.execute(STATE, start, 2), (Reply::Ack, MIXED));
     assert_eq!(handle.bytes(), (3 * BLOCK, 4 * BLOCK));
@@ -75,18 +72,11 @@ fn saved_blocks_are_restored_unless_they_are_out_of_range() {
         (Reply::Ack, PLUGGED)
     );
     for plugged in [vec![(63, 2)], vec![(1, u64::MAX)], vec![(4, 2), (0, 1)]] {
-        assert!(
-            target
-                .restore(
-                    &MemoryDeviceState {
-                        requested_blocks: 0,
-                        plugged
-                    }
-                    .encode()
-                    .unwrap()
-                )
-                .is_err()
-        );
+        let state = MemoryDeviceState {
+            requested_blocks: 0,
+            plugged,
+        };
+        assert!(target.restore(&state.encode().unwrap()).is_err());
     }
     assert_eq!(target.handle().bytes(), (3 * BLOCK, 8 * BLOCK));
 }

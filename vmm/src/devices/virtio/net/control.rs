@@ -83,15 +83,15 @@ impl ControlWorker {
     }
 
     fn answer(&mut self, chain: &mut Chain, used: &mut UsedChains) -> Result<(), ControlError> {
-        let head = chain.head;
+        let (head, memory) = (chain.head, &self.memory);
         let shape = |need| ChainError::Shape { head, need };
         let ack = chain::take_last_byte(&mut chain.writable)
             .ok_or(shape("is a command with no space for its response"))?;
-        let command = chain::take_front::<2>(&self.memory, &mut chain.readable)
+        let command = chain::take_front::<2>(memory, &mut chain.readable)
             .map_err(io::Error::other)?
             .ok_or(shape("is not a command"))?;
         let mut data = [0; 2];
-        let len = chain::gather(&self.memory, &chain.readable, &mut data);
+        let len = chain::gather(memory, &chain.readable, &mut data);
         let data = &data[..len.map_err(io::Error::other)?];
         let answer = if self.obey(command, data) {
             VIRTIO_NET_OK

@@ -1,9 +1,11 @@
 //! Records when the guest sent its first frame since the card became active. For the guest's peers,
 //! a migration ends at that moment.
 
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
+
+use crate::locked;
 
 /// The time of the first frame, if there was one.
 #[derive(Debug, Default)]
@@ -16,7 +18,7 @@ pub(super) struct FirstFrame {
 impl FirstFrame {
     /// Clears the time; the next frame is the first.
     pub(super) fn reset(&self) {
-        *self.at.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *locked(&self.at) = None;
         self.seen.store(false, Ordering::Release);
     }
 
@@ -24,10 +26,7 @@ impl FirstFrame {
     pub(super) fn sent(&self) -> bool {
         let is_first = !self.seen.load(Ordering::Acquire);
         if is_first {
-            self.at
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .get_or_insert_with(Instant::now);
+            locked(&self.at).get_or_insert_with(Instant::now);
             self.seen.store(true, Ordering::Release);
         }
         is_first
@@ -35,6 +34,6 @@ impl FirstFrame {
 
     /// The time of the first frame.
     pub(super) fn at(&self) -> Option<Instant> {
-        *self.at.lock().unwrap_or_else(PoisonError::into_inner)
+        *locked(&self.at)
     }
 }

@@ -15,7 +15,6 @@ use virtio_queue::QueueT;
 use vm_memory::Bytes;
 
 use super::config::{HEADER_BYTES, MAX_FRAME_BYTES, NUM_BUFFERS_OFFSET};
-use super::counters::add;
 use super::shared::Shared;
 use super::tap::TapQueue;
 use crate::devices::virtio::chain::{self, Chain, ChainError};
@@ -144,7 +143,7 @@ impl RxWorker {
     /// Returns the queue, with the buffers that hold no frame back on the ring.
     pub(super) fn finish(mut self) -> ActiveQueue {
         if self.partial.is_some() {
-            add(&self.shared.counters.rx_dropped, 1);
+            self.shared.counters.rx_dropped.add(1);
         }
         let next = self.position().next_avail;
         self.queue.queue.set_next_avail(next);
@@ -174,7 +173,7 @@ impl RxWorker {
                     }
                     if !self.starved {
                         self.starved = true;
-                        add(&self.shared.counters.rx_starved, 1);
+                        self.shared.counters.rx_starved.add(1);
                         poller.pause(TAP)?;
                     }
                     return Ok(());
@@ -233,11 +232,11 @@ impl RxWorker {
             Err(error) => return tap_answer(&error, &self.shared.id),
         };
         if self.account.charge(len.saturating_sub(HEADER_BYTES) as u64) {
-            add(&self.shared.counters.rx_throttled, 1);
+            self.shared.counters.rx_throttled.add(1);
         }
         self.expect_after(len);
         if len <= HEADER_BYTES || !self.shared.link_up() {
-            add(&self.shared.counters.rx_dropped, 1);
+            self.shared.counters.rx_dropped.add(1);
         } else if len <= room {
             self.deliver(len)?;
         } else if self.mergeable {
@@ -246,7 +245,7 @@ impl RxWorker {
             self.refill(len)?;
             return self.place_rest(partial);
         } else {
-            add(&self.shared.counters.rx_dropped, 1);
+            self.shared.counters.rx_dropped.add(1);
         }
         Ok(Step::Frame)
     }
@@ -281,16 +280,12 @@ impl RxWorker {
             && self.chain.pop(&mut self.queue.queue, memory)?
         {
             let room = chain::total_len(&self.chain.writable) as usize;
-            let need = if !self.chain.readable.is_empty() {
-                "is a receive buffer with a readable part"
-            } else if room < HEADER_BYTES {
-                "is a receive buffer with no space for a header"
-            } else {
-                ""
-            };
-            if !need.is_empty() {
-                let head = self.chain.head;
-                return Err(ChainError::Shape { head, need }.into());
+            let wrong_shape = |need| Err(self.chain.wrong_shape(need).into());
+            if !self.chain.readable.is_empty() {
+                return wrong_shape("is a receive buffer with a readable part");
+            }
+            if room < HEADER_BYTES {
+                return wrong_shape("is a receive buffer with no space for a header");
             }
             self.buffers.push_back(Buffer {
                 head: self.chain.head,
@@ -313,7 +308,7 @@ impl RxWorker {
             }
             // The driver cannot add any more buffers, so the frame will never fit.
             self.partial = None;
-            add(&self.shared.counters.rx_dropped, 1);
+            self.shared.counters.rx_dropped.add(1);
             return Ok(Step::Frame);
         }
         let mut rest: Vec<Segment> = self.segments.iter().copied().collect();
@@ -347,8 +342,8 @@ impl RxWorker {
         self.used
             .add_together(&mut self.queue.queue, memory, &self.given)?;
         let counters = &self.shared.counters;
-        add(&counters.rx_packets, 1);
-        add(&counters.rx_bytes, (len - HEADER_BYTES) as u64);
+        counters.rx_packets.add(1);
+        counters.rx_bytes.add((len - HEADER_BYTES) as u64);
         self.unsignalled_bytes += len;
         Ok(())
     }
@@ -363,10 +358,8 @@ impl RxWorker {
                     return Ok(());
                 };
                 let at = vm_memory::Address::unchecked_add(&segment.address, skip);
-                self.io
-                    .memory()
-                    .write_obj(byte, at)
-                    .map_err(io::Error::other)?;
+                let written = self.io.memory().write_obj(byte, at);
+                written.map_err(io::Error::other)?;
                 skip += 1;
             }
             if bytes.peek().is_none() {
@@ -379,13 +372,10 @@ impl RxWorker {
 
     fn signal(&mut self) {
         self.unsignalled_bytes = 0;
-        if !self
-            .used
-            .wants_interrupt(&self.queue.queue, self.io.memory())
+        let memory = self.io.memory();
+        if self.used.wants_interrupt(&self.queue.queue, memory)
+            && let Err(error) = self.interrupt.used(self.queue.index)
         {
-            return;
-        }
-        if let Err(error) = self.interrupt.used(self.queue.index) {
             tracing::error!(net = self.shared.id, %error, "cannot raise a receive interrupt");
         }
     }
@@ -437,16 +427,15 @@ impl Handler for RxWorker {
         }
         let result = result.and_then(|()| self.serve(poller));
         self.signal();
-        match result {
-            Ok(()) => ControlFlow::Continue(()),
-            Err(RxError::Tap) => ControlFlow::Break(()),
+        match &result {
+            Ok(()) => {}
+            Err(RxError::Tap) => return ControlFlow::Break(()),
             Err(error) => {
                 let net = &self.shared.id;
                 tracing::warn!(net, %error, "the NIC needs a reset by the guest driver");
-                self.interrupt.needs_reset(&error.to_string());
-                ControlFlow::Break(())
             }
         }
+        self.interrupt.continue_or_reset(result)
     }
 }
 

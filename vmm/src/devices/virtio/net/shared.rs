@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use super::announce::rarp_request;
 use super::config::{NetConfig, STATUS_ANNOUNCE, STATUS_LINK_UP};
-use super::counters::{NetCounters, add};
+use super::counters::NetCounters;
 use super::first_frame::FirstFrame;
 use super::tap::TapQueue;
 use super::vhost::Switch;
@@ -118,7 +118,7 @@ impl Shared {
                 None => tap.send(&rarp_request(mac)),
             };
             match sent {
-                Ok(()) => add(&self.counters.announced, 1),
+                Ok(()) => self.counters.announced.add(1),
                 Err(error) => {
                     tracing::warn!(net = self.id, %error, "the tap device rejected an announcement");
                 }

@@ -179,11 +179,8 @@ impl Rig {
     fn expect_reset(&mut self, what: &str) {
         let interrupt = self.interrupt.clone();
         until(what, || interrupt.reset_cause().is_some());
-        assert_eq!(
-            self.device.quiesce().len(),
-            3,
-            "{what}: the queues must come back"
-        );
+        let queues = self.device.quiesce();
+        assert_eq!(queues.len(), 3, "{what}: the queues must come back");
     }
 }
 
@@ -236,10 +233,8 @@ fn frames_reach_the_guest_with_their_content_whatever_the_buffers() {
     ] {
         let (mut rig, far) = Rig::stand_in(features);
         let mut sent = 0;
-        for (round, len) in [60, 1514, 64, 9000, 20_000, 14, 1524, 1525, 1, 5000]
-            .into_iter()
-            .enumerate()
-        {
+        let lengths = [60, 1514, 64, 9000, 20_000, 14, 1524, 1525, 1, 5000];
+        for (round, len) in lengths.into_iter().enumerate() {
             rig.post_receive(len as u64 / u64::from(room) + 1 + 1, room);
             let expected = frame(len, round);
             far.send(&packet(&expected)).unwrap();
@@ -250,9 +245,9 @@ fn frames_reach_the_guest_with_their_content_whatever_the_buffers() {
             sent += len as u64;
         }
         let handle = rig.device.handle();
-        assert_eq!(handle.counters().rx_packets(), 10);
-        assert_eq!(handle.counters().rx_bytes(), sent);
-        assert_eq!(handle.counters().rx_dropped(), 0);
+        assert_eq!(handle.counters().rx_packets.get(), 10);
+        assert_eq!(handle.counters().rx_bytes.get(), sent);
+        assert_eq!(handle.counters().rx_dropped.get(), 0);
     }
 }
 
@@ -282,9 +277,7 @@ fn without_receive_buffers_the_tap_is_left_alone_until_there_are_some() {
         far.send(&packet(&frame(100, i))).unwrap();
     }
     let handle = rig.device.handle();
-    until("reading stops", || {
-        handle.counters().rx_starved.load(Ordering::Relaxed) == 1
-    });
+    until("reading stops", || handle.counters().rx_starved.get() == 1);
     // A spinning thread would use CPU time during this sleep; a waiting one uses almost none.
     let before = thread_ticks("rx0-starved");
     std::thread::sleep(Duration::from_millis(300));
@@ -299,7 +292,7 @@ fn without_receive_buffers_the_tap_is_left_alone_until_there_are_some() {
     for i in 2..5 {
         assert_eq!(rig.receive().0, frame(100, i));
     }
-    assert_eq!(handle.counters().rx_dropped(), 0);
+    assert_eq!(handle.counters().rx_dropped.get(), 0);
 }
 
 /// CPU time of this process's threads with the name `name`, clock ticks (10 ms).
@@ -325,9 +318,7 @@ fn a_large_frame_waits_for_buffers_and_is_dropped_only_when_the_ring_cannot_hold
     let large = frame(5000, 1);
     far.send(&packet(&large)).unwrap();
     let handle = rig.device.handle();
-    until("reading stops", || {
-        handle.counters().rx_starved.load(Ordering::Relaxed) == 1
-    });
+    until("reading stops", || handle.counters().rx_starved.get() == 1);
     assert_eq!(rig.rx.used_index(), 0, "no part of a frame may be seen");
     rig.post_receive(3, 1024);
     assert_eq!(rig.receive(), (large, 5));
@@ -336,7 +327,7 @@ fn a_large_frame_waits_for_buffers_and_is_dropped_only_when_the_ring_cannot_hold
     far.send(&packet(&frame(40_000, 2))).unwrap();
     far.send(&packet(&frame(300, 3))).unwrap();
     assert_eq!(rig.receive(), (frame(300, 3), 4));
-    assert_eq!(handle.counters().rx_dropped(), 1);
+    assert_eq!(handle.counters().rx_dropped.get(), 1);
 }
 
 #[test]
@@ -346,16 +337,14 @@ fn a_frame_too_long_for_a_buffer_that_stands_alone_is_dropped() {
     far.send(&packet(&frame(1515, 1))).unwrap();
     far.send(&packet(&frame(1514, 2))).unwrap();
     assert_eq!(rig.receive(), (frame(1514, 2), 1));
-    assert_eq!(rig.device.handle().counters().rx_dropped(), 1);
+    assert_eq!(rig.device.handle().counters().rx_dropped.get(), 1);
 }
 
 #[test]
 fn frames_leave_the_guest_as_they_are() {
     let (mut rig, far) = Rig::stand_in(MERGEABLE);
-    for (round, len) in [14, 60, 1514, 9000, MAX_FRAME_BYTES]
-        .into_iter()
-        .enumerate()
-    {
+    let lengths = [14, 60, 1514, 9000, MAX_FRAME_BYTES];
+    for (round, len) in lengths.into_iter().enumerate() {
         let mut sent = packet(&frame(len, round));
         sent[10] = 0;
         rig.send(&sent);
@@ -372,8 +361,8 @@ fn frames_leave_the_guest_as_they_are() {
     rig.tx.wait_used();
     assert!(received(&far) == sent);
     let handle = rig.device.handle();
-    assert_eq!(handle.counters().tx_packets(), 6);
-    assert_eq!(handle.counters().tx_dropped(), 0);
+    assert_eq!(handle.counters().tx_packets.get(), 6);
+    assert_eq!(handle.counters().tx_dropped.get(), 0);
 }
 
 #[test]
@@ -383,13 +372,8 @@ fn a_stream_keeps_flowing_when_the_driver_obeys_notification_suppression() {
         let sent = packet(&[seed as u8; 1000]);
         rig.memory.put(SEND, &sent);
         rig.tx.post(&[readable(SEND, sent.len() as u32)]);
-        let used_flags = GuestAddress(TX + 0x2000);
-        if rig
-            .memory
-            .load::<u16>(used_flags, Ordering::SeqCst)
-            .unwrap()
-            == 0
-        {
+        let used_flags = rig.memory.load(GuestAddress(TX + USED), Ordering::SeqCst);
+        if matches!(used_flags, Ok(0_u16)) {
             rig.tx.kick();
         }
         assert!(received(&far) == sent);
@@ -402,13 +386,13 @@ fn what_is_no_frame_is_dropped_and_counted() {
     for len in [1, 11, 12, 25, 12 + MAX_FRAME_BYTES + 1] {
         rig.send(&vec![0; len]);
     }
-    assert_eq!(rig.device.handle().counters().tx_dropped(), 5);
+    assert_eq!(rig.device.handle().counters().tx_dropped.get(), 5);
     assert_silent(&far);
     // Frames that the tap refuses, because the other end is closed.
     far.shutdown(Shutdown::Both).unwrap();
     rig.send(&packet(&frame(100, 0)));
-    assert_eq!(rig.device.handle().counters().tx_dropped(), 6);
-    assert_eq!(rig.device.handle().counters().tx_packets(), 0);
+    assert_eq!(rig.device.handle().counters().tx_dropped.get(), 6);
+    assert_eq!(rig.device.handle().counters().tx_packets.get(), 0);
 }
 
 #[test]
@@ -423,9 +407,9 @@ fn a_link_that_is_down_drops_both_ways_and_the_driver_is_told() {
     far.send(&packet(&frame(60, 0))).unwrap();
     rig.send(&packet(&frame(60, 0)));
     until("the frame is dropped", || {
-        handle.counters().rx_dropped() == 1
+        handle.counters().rx_dropped.get() == 1
     });
-    assert_eq!(handle.counters().tx_dropped(), 1);
+    assert_eq!(handle.counters().tx_dropped.get(), 1);
     handle.set_link_up(true);
     assert_eq!((rig.status(), rig.interrupt.config_count()), (1, 2));
     far.send(&packet(&frame(60, 1))).unwrap();
@@ -435,16 +419,13 @@ fn a_link_that_is_down_drops_both_ways_and_the_driver_is_told() {
 #[test]
 fn commands_that_are_unknown_or_wrong_are_answered_with_an_error() {
     let (mut rig, _far) = Rig::stand_in(MERGEABLE);
+    let set_pairs = VIRTIO_NET_CTRL_MQ_VQ_PAIRS_SET;
     for (class, command, data) in [
         (0, 6, vec![1]),
         // Sets the MAC address.
         (1, 1, vec![2; 6]),
-        (
-            VIRTIO_NET_CTRL_MQ,
-            VIRTIO_NET_CTRL_MQ_VQ_PAIRS_SET,
-            vec![1, 0],
-        ),
-        (VIRTIO_NET_CTRL_MQ, VIRTIO_NET_CTRL_MQ_VQ_PAIRS_SET, vec![1]),
+        (VIRTIO_NET_CTRL_MQ, set_pairs, vec![1, 0]),
+        (VIRTIO_NET_CTRL_MQ, set_pairs, vec![1]),
         (VIRTIO_NET_CTRL_ANNOUNCE, 1, vec![]),
         (255, 255, vec![0; 4096]),
     ] {
@@ -473,10 +454,7 @@ fn a_pause_loses_no_buffer_and_no_frame_that_was_not_read() {
         far.send(&packet(&frame(60, round))).unwrap();
         assert_eq!(rig.receive().0, frame(60, round));
         let queues = rig.device.quiesce();
-        assert_eq!(
-            queues.iter().map(|q| q.index).collect::<Vec<_>>(),
-            [0, 1, 2]
-        );
+        assert!(queues.iter().map(|q| q.index).eq(0..3));
         // Buffers that were taken in advance are on the ring again.
         let rx = &queues[0].queue;
         assert_eq!(rx.next_avail(), rx.next_used());
@@ -496,7 +474,7 @@ fn drivers_that_break_the_rules_make_the_device_need_a_reset() {
             rig.tx.publish(0);
         }),
         ("a head to send outside the table", |rig| {
-            rig.tx.publish(300);
+            rig.tx.publish(300)
         }),
         ("an available index that ran away", |rig| {
             rig.tx.set_avail_index(300);
@@ -607,41 +585,26 @@ fn the_configuration_space_names_address_status_pairs_and_the_largest_packet() {
 
 #[test]
 fn names_addresses_and_pairs_that_cannot_be_are_refused() {
-    for tap in [
-        "",
-        "0123456789abcdef",
-        "a/b",
-        "tap%d",
-        "a b",
-        "a:b",
-        "..",
-        "t\u{e9}",
-    ] {
+    let refusal = |tap: &str, queue_pairs, mac| {
         let config = NetConfig {
             tap: tap.into(),
-            ..config()
-        };
-        assert!(
-            matches!(Net::open(&config), Err(NetError::Name { .. })),
-            "{tap}"
-        );
-    }
-    for queue_pairs in [0, MAX_QUEUE_PAIRS + 1] {
-        let config = NetConfig {
             queue_pairs,
-            ..config()
-        };
-        assert!(matches!(
-            Net::open(&config),
-            Err(NetError::QueuePairs { .. })
-        ));
-    }
-    for mac in [[0; 6], [1, 0, 0, 0, 0, 0], [0xff; 6]] {
-        let config = NetConfig {
             mac: Some(mac),
             ..config()
         };
-        assert!(matches!(Net::open(&config), Err(NetError::Mac { .. })));
+        Net::open(&config).err().expect("it is refused")
+    };
+    let long = "0123456789abcdef";
+    for tap in ["", long, "a/b", "tap%d", "a b", "a:b", "..", "t\u{e9}"] {
+        let error = refusal(tap, 1, MAC);
+        assert!(matches!(error, NetError::Name { .. }), "{tap}");
+    }
+    for queue_pairs in [0, MAX_QUEUE_PAIRS + 1] {
+        let error = refusal("stand-in", queue_pairs, MAC);
+        assert!(matches!(error, NetError::QueuePairs { .. }));
+    }
+    for mac in [[0; 6], [1, 0, 0, 0, 0, 0], [0xff; 6]] {
+        assert!(matches!(refusal("stand-in", 1, mac), NetError::Mac { .. }));
     }
 }
 

@@ -11,7 +11,6 @@ use vmm_sys_util::timerfd::TimerFd;
 
 use super::batching::Batching;
 use super::config::{HEADER_BYTES, MAX_FRAME_BYTES};
-use super::counters::add;
 use super::shared::Shared;
 use super::tap::TapQueue;
 use crate::devices::output::OutputGate;
@@ -149,13 +148,13 @@ impl TxWorker {
             if self.shared.first_frame.sent() {
                 self.shared.switch.wake();
             }
-            add(&counters.tx_packets, 1);
-            add(&counters.tx_bytes, len - HEADER_BYTES as u64);
+            counters.tx_packets.add(1);
+            counters.tx_bytes.add(len - HEADER_BYTES as u64);
             if self.account.charge(len - HEADER_BYTES as u64) {
-                add(&counters.tx_throttled, 1);
+                counters.tx_throttled.add(1);
             }
         } else {
-            add(&counters.tx_dropped, 1);
+            counters.tx_dropped.add(1);
         }
         if let Some(Err(error)) = sent {
             tracing::warn!(net = self.shared.id, len, %error, "the tap device rejected a frame");
@@ -187,13 +186,10 @@ impl TxWorker {
 
     fn signal(&mut self) {
         self.unsignalled_bytes = 0;
-        if !self
-            .used
-            .wants_interrupt(&self.queue.queue, self.io.memory())
+        let memory = self.io.memory();
+        if self.used.wants_interrupt(&self.queue.queue, memory)
+            && let Err(error) = self.interrupt.used(self.queue.index)
         {
-            return;
-        }
-        if let Err(error) = self.interrupt.used(self.queue.index) {
             tracing::error!(net = self.shared.id, %error, "cannot raise a transmit interrupt");
         }
     }

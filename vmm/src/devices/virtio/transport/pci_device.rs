@@ -1,7 +1,7 @@
 //! A virtio device as a PCI function.
 
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use godwit_proto::state::pci::PciDeviceState;
 use vmm_sys_util::eventfd::{EFD_NONBLOCK, EventFd};
@@ -15,6 +15,7 @@ use crate::devices::virtio::{
     Activation, ActiveQueue, DeviceType, QueuePosition, VirtioDevice, VirtioInterrupt,
 };
 use crate::interrupt::{Doorbells, InterruptError, MsiController};
+use crate::locked;
 use crate::memory::GuestMemory;
 use crate::memory::layout::Platform;
 
@@ -121,10 +122,6 @@ impl VirtioPciDevice {
         }))
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Follows the BAR, the command register and message control through a `change`.
     fn configure(&self, state: &mut State, change: impl FnOnce(&mut Endpoint)) {
         let control = state.pci.msix.control();
@@ -150,7 +147,7 @@ impl VirtioPciDevice {
 
 impl PciFunction for VirtioPciDevice {
     fn read_config(&self, offset: usize, data: &mut [u8]) {
-        let mut state = self.lock();
+        let mut state = locked(&self.state);
         let window = state.window;
         if window.touched(offset, data.len())
             && let Some((target, len)) = window.target(&state.pci.config)
@@ -163,7 +160,7 @@ impl PciFunction for VirtioPciDevice {
     }
 
     fn write_config(&self, offset: usize, data: &[u8]) {
-        let mut state = self.lock();
+        let mut state = locked(&self.state);
         let window = state.window;
         self.configure(&mut state, |pci| pci.write_config(offset, data));
         if window.touched(offset, data.len())
@@ -188,28 +185,28 @@ impl PciFunction for VirtioPciDevice {
     }
 
     fn read_bar(&self, _bar: usize, offset: u64, data: &mut [u8]) {
-        self.lock().read_bar(offset, data);
+        locked(&self.state).read_bar(offset, data);
     }
 
     fn write_bar(&self, _bar: usize, offset: u64, data: &[u8]) {
         match self.doorbell(offset) {
             Some(kick) => ring(kick),
-            None => self.lock().write_bar(offset, data),
+            None => locked(&self.state).write_bar(offset, data),
         }
     }
 
     fn request_quiesce(&self) {
-        self.lock().device.request_quiesce();
+        locked(&self.state).device.request_quiesce();
     }
 
     fn quiesce(&self) {
-        let mut state = self.lock();
+        let mut state = locked(&self.state);
         state.paused = true;
         state.reconcile();
     }
 
     fn resume(&self) {
-        let mut state = self.lock();
+        let mut state = locked(&self.state);
         // The disk may have grown, or another process may have used the tap.
         if std::mem::take(&mut state.paused) && state.active {
             state.stop();
@@ -218,7 +215,7 @@ impl PciFunction for VirtioPciDevice {
     }
 
     fn park(&self, pause: Pause) {
-        let mut state = self.lock();
+        let mut state = locked(&self.state);
         state.paused |= pause == Pause::Full;
         state.parked = pause == Pause::Light;
         if state.active {
@@ -230,7 +227,7 @@ impl PciFunction for VirtioPciDevice {
     }
 
     fn unpark(&self) {
-        let mut state = self.lock();
+        let mut state = locked(&self.state);
         state.parked = false;
         if state.active {
             state.device.unpark();
@@ -240,28 +237,28 @@ impl PciFunction for VirtioPciDevice {
     }
 
     fn reset(&self) {
-        let mut state = self.lock();
+        let mut state = locked(&self.state);
         state.reset_device();
         self.configure(&mut state, Endpoint::reset);
     }
 
     fn save(&self) -> Result<Option<PciDeviceState>, StateError> {
-        persist::save(&self.lock()).map(Some)
+        persist::save(&locked(&self.state)).map(Some)
     }
 
     fn expect(&self, saved: &PciDeviceState) {
-        let state = self.lock();
+        let state = locked(&self.state);
         if state.registers.status() == 0 {
             state.pci.expect(saved);
         }
     }
 
     fn restore(&self, saved: &PciDeviceState) -> Result<(), StateError> {
-        persist::restore(&mut self.lock(), saved)
+        persist::restore(&mut locked(&self.state), saved)
     }
 
     fn connect(&self) {
-        self.configure(&mut self.lock(), Endpoint::connect);
+        self.configure(&mut locked(&self.state), Endpoint::connect);
     }
 }
 

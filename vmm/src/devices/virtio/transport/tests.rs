@@ -44,37 +44,27 @@ impl Handler for Echo {
     }
 
     fn handle(&mut self, token: u64, _: &mut Poller) -> ControlFlow<()> {
-        let Activation {
-            memory,
-            queues,
-            interrupt,
-            ..
-        } = &mut self.0;
-        let active = &mut queues[token as usize];
+        let echoed = self.echo(token as usize);
+        self.0.interrupt.continue_or_reset(echoed)
+    }
+}
+
+impl Echo {
+    fn echo(&mut self, queue: usize) -> Result<(), virtio_queue::Error> {
+        let (active, memory) = (&mut self.0.queues[queue], &self.0.memory);
         let before = active.queue.next_used();
         loop {
-            loop {
-                let head = match active.queue.iter(&*memory) {
-                    Ok(mut chains) => chains.next().map(|c| c.head_index()),
-                    Err(error) => {
-                        interrupt.needs_reset(&error.to_string());
-                        return ControlFlow::Break(());
-                    }
-                };
-                let Some(head) = head else { break };
-                if let Err(error) = active.queue.add_used(memory, head, 0) {
-                    interrupt.needs_reset(&error.to_string());
-                    return ControlFlow::Break(());
-                }
+            while let Some(chain) = active.queue.iter(memory)?.next() {
+                active.queue.add_used(memory, chain.head_index(), 0)?;
             }
             if !active.queue.enable_notification(memory).unwrap() {
                 break;
             }
         }
         if active.queue.next_used() != before && active.queue.needs_notification(memory).unwrap() {
-            interrupt.used(active.index).unwrap();
+            self.0.interrupt.used(active.index).unwrap();
         }
-        ControlFlow::Continue(())
+        Ok(())
     }
 }
 
@@ -196,11 +186,7 @@ fn features_must_be_offered_and_include_version_1() {
     assert!(driver.negotiate(VERSION_1));
     driver.accept(VERSION_1 | 1 << 6);
     driver.write_common(0x08, &0u32.to_le_bytes());
-    assert_eq!(
-        u32::from_le_bytes(driver.read_common(0x0c)),
-        0,
-        "they are frozen"
-    );
+    assert_eq!(driver.read_common(0x0c), [0; 4], "they are frozen");
     driver.write_common(0x00, &2u32.to_le_bytes());
     assert_eq!(u32::from_le_bytes(driver.read_common(0x04)), 0);
 }
@@ -210,16 +196,8 @@ fn status_bits_stick_in_their_order_only() {
     let machine = machine();
     let driver = machine.driver(1);
     driver.accept(VERSION_1);
-    for (wanted, found) in [
-        (2, 0),
-        (8, 0),
-        (4, 0),
-        (1, 1),
-        (8, 1),
-        (4, 1),
-        (3, 3),
-        (4, 3),
-    ] {
+    let (written, read) = ([2, 8, 4, 1, 8, 4, 3, 4], [0, 0, 0, 1, 1, 1, 3, 3]);
+    for (wanted, found) in written.into_iter().zip(read) {
         driver.set_status(wanted);
         assert_eq!(driver.status(), found, "after writing {wanted}");
     }
@@ -229,11 +207,8 @@ fn status_bits_stick_in_their_order_only() {
     assert_eq!(driver.status(), 0);
     driver.accept(VERSION_1);
     driver.set_status(11);
-    assert_eq!(
-        driver.status(),
-        11,
-        "several bits at once count in their order"
-    );
+    let status = driver.status();
+    assert_eq!(status, 11, "several bits at once count in their order");
 }
 
 #[test]
@@ -298,12 +273,9 @@ fn a_ring_that_cannot_be_used_is_not_enabled_and_a_reset_cures_the_device() {
         driver.write_common(register, &address.to_le_bytes());
         assert_eq!(driver.read_common(register), address.to_le_bytes());
         driver.enable_queue(0);
-        assert_eq!(
-            driver.read_common(0x1c),
-            [0, 0],
-            "{register:#x} {address:#x}"
-        );
-        assert_eq!(driver.status(), 0x4b, "{register:#x} {address:#x}");
+        let case = format!("{register:#x} {address:#x}");
+        assert_eq!(driver.read_common(0x1c), [0, 0], "{case}");
+        assert_eq!(driver.status(), 0x4b, "{case}");
     }
     assert_works(&driver);
 }
@@ -341,11 +313,8 @@ fn a_configuration_change_raises_its_own_vector() {
     interrupt.config_changed().unwrap();
     assert_eq!(driver.interrupts(0), 1);
     driver.write_common(0x10, &5u16.to_le_bytes());
-    assert_eq!(
-        driver.read_common(0x10),
-        [0xff; 2],
-        "vector 5 does not exist"
-    );
+    let vector = driver.read_common(0x10);
+    assert_eq!(vector, [0xff; 2], "vector 5 does not exist");
     interrupt.config_changed().unwrap();
     assert_eq!(driver.interrupts(0), 1);
 }
@@ -358,15 +327,13 @@ fn doorbells_follow_the_bar_and_memory_decoding() {
     assert_eq!(machine.doorbells.addresses(), at(driver.bar));
     driver.set_command(4);
     assert!(machine.doorbells.addresses().is_empty());
-    let mut data = [0];
-    machine.read(driver.bar + 0x14, &mut data);
+    let data = machine.load(driver.bar + 0x14);
     assert_eq!(data, [0xff], "nothing answers while memory decoding is off");
 
     // Probe the size as kernels do, then move the BAR.
     machine.ecam_write(1, 0x10, &[0xff; 4]);
     machine.ecam_write(1, 0x14, &[0xff; 4]);
-    let mut probe = [0; 8];
-    machine.ecam_read(1, 0x10, &mut probe);
+    let probe = machine.config(1, 0x10);
     assert_eq!(u64::from_le_bytes(probe) & !0xf, !0x7fff);
     assert_eq!(probe[0] & 0xf, 4);
     let old = driver.bar;
@@ -374,8 +341,7 @@ fn doorbells_follow_the_bar_and_memory_decoding() {
     machine.ecam_write(1, 0x10, &driver.bar.to_le_bytes());
     driver.set_command(6);
     assert_eq!(machine.doorbells.addresses(), at(driver.bar));
-    machine.read(old + 0x14, &mut data);
-    assert_eq!(data, [0xff]);
+    assert_eq!(machine.load(old + 0x14), [0xff]);
     let mut rings = driver.start(VERSION_1, 1, SIZE);
     exchange(&driver, &mut rings[0], 0);
 
@@ -507,19 +473,15 @@ fn a_device_that_cannot_start_needs_a_reset() {
 #[test]
 fn a_machine_reset_leaves_a_function_as_after_power_on() {
     let machine = machine();
-    let mut fresh = [0; 256];
-    machine.ecam_read(1, 0, &mut fresh);
+    let fresh: [u8; 256] = machine.config(1, 0);
     let driver = machine.driver(1);
     driver.start(VERSION_1, 2, SIZE);
     machine.root.reset();
-    let mut now = [0; 256];
-    machine.ecam_read(1, 0, &mut now);
-    assert_eq!(now, fresh);
+    assert_eq!(machine.config(1, 0), fresh);
     assert!(machine.doorbells.addresses().is_empty());
     let driver = machine.driver(1);
     assert_eq!(driver.status(), 0);
-    let mut control = [0; 4];
-    machine.read(driver.bar + driver.msix_table + 12, &mut control);
+    let control = machine.load(driver.bar + driver.msix_table + 12);
     assert_eq!(control, [1, 0, 0, 0], "every vector is masked again");
     assert_works(&driver);
 }

@@ -3,6 +3,7 @@
 use super::*;
 use crate::memory::GuestMemory;
 use crate::memory::io_ring::IoRing;
+use crate::testing::segment;
 use rustix::thread::{CapabilitySet, CapabilitySets, set_capabilities};
 use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
@@ -282,12 +283,7 @@ fn direct_io_needs_whole_blocks_in_each_segment() {
         memory: 4,
         offset: 4096,
     };
-    let segments = |lengths: [u32; 2]| {
-        lengths.map(|len| crate::memory::iovec::Segment {
-            address: vm_memory::GuestAddress(0x1004),
-            len,
-        })
-    };
+    let segments = |lengths: [u32; 2]| lengths.map(|len| segment(0x1004, len));
     assert!(nvme.allows(8192, &segments([4096, 8192])));
     assert!(!nvme.allows(8192, &segments([512, 3584])));
     assert!(!nvme.allows(512, &segments([4096, 4096])));

@@ -20,13 +20,8 @@ impl Tracked {
     fn new() -> Self {
         let file = NamedTempFile::new().unwrap();
         file.as_file().set_len(SIZE).unwrap();
-        let disk = Arc::new(
-            Disk::open(
-                &BlockConfig::writable(file.path().into()),
-                &OpenedFiles::default(),
-            )
-            .unwrap(),
-        );
+        let config = BlockConfig::writable(file.path().into());
+        let disk = Arc::new(Disk::open(&config, &OpenedFiles::default()).unwrap());
         Self {
             _file: file,
             history: DiskHistory::new(&disk),
@@ -37,15 +32,12 @@ impl Tracked {
     /// Zeros become a hole.
     fn write(&self, range: Range<u64>, byte: u8) {
         self.history.before_write(&self.disk, range.clone(), None);
-        let length = range.end - range.start;
-        match byte {
-            0 => self.disk.write_zeroes(range.start, length, true).unwrap(),
-            _ => self
-                .disk
-                .file()
-                .write_all_at(&vec![byte; length as usize], range.start)
-                .unwrap(),
-        }
+        let (length, file) = (range.end - range.start, self.disk.file());
+        let written = match byte {
+            0 => self.disk.write_zeroes(range.start, length, true),
+            _ => file.write_all_at(&vec![byte; length as usize], range.start),
+        };
+        written.unwrap();
     }
 
     fn content(&self) -> Vec<u8> {
@@ -163,22 +155,13 @@ fn a_full_scratch_file_or_a_migration_fails_the_reader_and_not_the_guest() {
     tracked.write(0..512, 2);
     assert_eq!(tracked.content()[0], 2);
     let mut block = vec![0; BLOCK_BYTES as usize];
-    assert!(
-        full.read(BLOCK_BYTES, &mut block)
-            .unwrap_err()
-            .to_string()
-            .contains("No space left")
-    );
+    let error = full.read(BLOCK_BYTES, &mut block).unwrap_err();
+    assert!(error.to_string().contains("No space left"));
     other.read(0, &mut block).unwrap();
     assert!(block[0] == 1 && other.read(0, &mut block).is_err());
     tracked.history.abandon();
-    assert!(
-        other
-            .read(BLOCK_BYTES, &mut block)
-            .unwrap_err()
-            .to_string()
-            .contains("migrated")
-    );
+    let error = other.read(BLOCK_BYTES, &mut block).unwrap_err();
+    assert!(error.to_string().contains("migrated"));
 }
 
 #[test]

@@ -35,11 +35,11 @@ pub(super) fn health(unit: &Unit) -> Vec<u8> {
             (1, &KELVIN.to_le_bytes()),
             // The available spare capacity and its threshold, in percent.
             (3, &[100, 10]),
-            (32, &units(counters.read_bytes())),
-            (48, &units(counters.write_bytes())),
-            (64, &counters.reads().to_le_bytes()),
-            (80, &counters.writes().to_le_bytes()),
-            (160, &counters.io_errors().to_le_bytes()),
+            (32, &units(counters.read_bytes.get())),
+            (48, &units(counters.write_bytes.get())),
+            (64, &counters.reads.get().to_le_bytes()),
+            (80, &counters.writes.get().to_le_bytes()),
+            (160, &counters.io_errors.get().to_le_bytes()),
         ],
     )
 }

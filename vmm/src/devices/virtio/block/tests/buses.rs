@@ -58,6 +58,11 @@ impl Host {
         self.memory.put(address, bytes);
     }
 
+    pub(super) fn put_words(&self, address: u64, words: &[u64]) {
+        let bytes = words.iter().flat_map(|word| word.to_le_bytes());
+        self.put(address, &Vec::from_iter(bytes));
+    }
+
     pub(super) fn bytes(&self, address: u64, len: usize) -> Vec<u8> {
         self.memory.bytes_at(address, len)
     }

@@ -136,7 +136,7 @@ fn the_host_failing_is_an_io_error_and_counted() {
         truncate(&rig.path, 4096);
         let (status, len) = rig.request(VIRTIO_BLK_T_IN, 64, &[writable(DATA, 512)]);
         assert_eq!((status, len), (VIRTIO_BLK_S_IOERR, 1), "{mode:?}");
-        assert_eq!(rig.device.counters().io_errors(), 1);
+        assert_eq!(rig.device.counters().io_errors.get(), 1);
         assert_eq!(rig.read(0, 512).0, VIRTIO_BLK_S_OK, "the device goes on");
     }
 }

@@ -11,14 +11,10 @@ fn what_was_taken_before_a_pause_is_done_and_the_rest_waits() {
         for round in 0..20u64 {
             let mut heads = Vec::new();
             for i in 0..64u64 {
-                let header = HEADER + i * 32;
-                rig.header(header, VIRTIO_BLK_T_OUT, i * 8);
                 let data = DATA + i * 4096;
                 let value = ((round * 64 + i + 1) as u32).to_le_bytes();
                 rig.memory.put(data, &value.repeat(1024));
-                let status = writable(STATUS + i, 1);
-                let chain = [readable(header, 16), readable(data, 4096), status];
-                heads.push(rig.ring.post(&chain));
+                heads.push(rig.post(i, VIRTIO_BLK_T_OUT, i * 8, &[readable(data, 4096)]));
             }
             rig.ring.kick();
             if round % 2 == 0 {
@@ -57,7 +53,7 @@ fn what_was_taken_before_a_pause_is_done_and_the_rest_waits() {
             }
             assert!(rig.ring.pop_used().is_none());
         }
-        assert_eq!(rig.device.counters().writes(), 20 * 64);
+        assert_eq!(rig.device.counters().writes.get(), 20 * 64);
     }
 }
 
@@ -73,13 +69,7 @@ fn with_event_idx_a_batch_takes_one_interrupt_and_none_is_lost() {
         // Request an interrupt when the last request of the batch is used.
         rig.ring.set_used_event(done + batch - 1);
         for i in 0..u64::from(batch) {
-            rig.header(HEADER + i * 32, VIRTIO_BLK_T_IN, i);
-            let status = writable(STATUS + i, 1);
-            rig.ring.post(&[
-                readable(HEADER + i * 32, 16),
-                writable(DATA + i * 512, 512),
-                status,
-            ]);
+            rig.post(i, VIRTIO_BLK_T_IN, i, &[writable(DATA + i * 512, 512)]);
         }
         rig.ring.kick();
         done += batch;
@@ -168,10 +158,8 @@ fn a_direct_disk_must_consist_of_whole_blocks() {
         cache: CacheMode::Direct,
         ..BlockConfig::writable(path)
     };
-    assert!(matches!(
-        Block::open(&config, &OpenedFiles::default()),
-        Err(DiskError::Size { .. })
-    ));
+    let opened = Block::open(&config, &OpenedFiles::default());
+    assert!(matches!(opened, Err(DiskError::Size { .. })));
 }
 
 #[test]

@@ -83,10 +83,8 @@ impl DiskMirror for Remote {
         if self.is_full.load(SeqCst) {
             return Some(Err(io::ErrorKind::StorageFull.into()));
         }
-        self.changes
-            .lock()
-            .unwrap()
-            .push((offset..offset + data.len() as u64, data));
+        let range = offset..offset + data.len() as u64;
+        self.changes.lock().unwrap().push((range, data));
         Some(Ok(()))
     }
     fn zero(&self, range: Range<u64>, _: &dyn Fn() -> bool) -> Option<io::Result<()>> {
@@ -190,13 +188,7 @@ fn writes_reach_the_mirror_in_pieces_and_discards_as_zeros() {
 fn a_write_that_waits_for_its_mark_delays_no_other_request_and_no_pause() {
     let (mut rig, remote) = mirrored(MODE);
     remote.prepared.store(4096, SeqCst);
-    rig.header(HEADER + 32, VIRTIO_BLK_T_OUT, 8);
-    let chain = [
-        readable(HEADER + 32, 16),
-        readable(DATA, 1024),
-        writable(STATUS + 1, 1),
-    ];
-    let head = rig.ring.post(&chain);
+    let head = rig.post(1, VIRTIO_BLK_T_OUT, 8, &[readable(DATA, 1024)]);
     assert_eq!(rig.write(0, &[1; 512]), VIRTIO_BLK_S_OK);
     rig.restart(|_| ());
     assert_eq!(rig.read(0, 4096).0, VIRTIO_BLK_S_OK);
@@ -221,14 +213,11 @@ fn the_error_of_a_background_sync_fails_the_next_flush() {
 fn a_flush_waits_for_the_replicas_but_reads_and_a_pause_do_not() {
     for mode in modes() {
         let (mut rig, remote) = mirrored(mode);
-        let mut chain = vec![readable(HEADER + 32, 16), writable(STATUS + 1, 1)];
-        rig.header(HEADER + 32, VIRTIO_BLK_T_FLUSH, 0);
         // For a driver that cannot flush, every write is one.
-        if mode.features & bit(VIRTIO_BLK_F_FLUSH) == 0 {
-            rig.header(HEADER + 32, VIRTIO_BLK_T_OUT, 0);
-            chain.insert(1, readable(DATA, 512));
-        }
-        let head = rig.ring.post(&chain);
+        let head = match mode.features & bit(VIRTIO_BLK_F_FLUSH) {
+            0 => rig.post(1, VIRTIO_BLK_T_OUT, 0, &[readable(DATA, 512)]),
+            _ => rig.post(1, VIRTIO_BLK_T_FLUSH, 0, &[]),
+        };
         rig.ring.kick();
         until("the file is synced", || remote.synced.load(SeqCst) == 1);
         assert_eq!(rig.read(0, 4096).0, VIRTIO_BLK_S_OK);
@@ -294,10 +283,8 @@ fn without_flushes_a_sync_error_fails_the_next_write_also_after_a_discard() {
 
 fn use_file(rig: &Rig, path: impl AsRef<std::path::Path>) {
     rig.device.claim().release().unwrap();
-    rig.device
-        .content()
-        .replace_file(&File::open(path).unwrap())
-        .unwrap();
+    let file = File::open(path).unwrap();
+    rig.device.content().replace_file(&file).unwrap();
 }
 
 #[test]
@@ -331,14 +318,9 @@ fn a_failed_read_is_repeated_through_the_mirror_also_after_a_pause() {
     });
     // The lowest addresses are not mapped, so reading them fails with EIO, as a bad sector does.
     use_file(&rig, "/proc/self/mem");
-    rig.header(HEADER, VIRTIO_BLK_T_IN, 1);
     rig.memory.write_obj(0xffu8, GuestAddress(STATUS)).unwrap();
-    let head = rig.ring.post(&[
-        readable(HEADER, 16),
-        writable(DATA + 1024, 1536),
-        writable(DATA, 1024),
-        writable(STATUS, 1),
-    ]);
+    let parts = [writable(DATA + 1024, 1536), writable(DATA, 1024)];
+    let head = rig.post(0, VIRTIO_BLK_T_IN, 1, &parts);
     rig.ring.kick();
     until("the repair begins", || remote.rereads.load(SeqCst) > 0);
     let queues = rig.device.quiesce();
@@ -367,17 +349,8 @@ fn stuck_requests_continue_on_the_other_replica_and_their_late_end_changes_nothi
     remote.set_route(DiskRoute::Watched);
     remote.flushed.store(1, SeqCst);
     *remote.content.lock().unwrap() = Some(vec![7; 512]);
-    rig.header(HEADER, VIRTIO_BLK_T_IN, 0);
-    rig.header(HEADER + 32, VIRTIO_BLK_T_FLUSH, 0);
-    let read = [
-        readable(HEADER, 16),
-        writable(DATA, 512),
-        writable(STATUS, 1),
-    ];
-    let read = rig.ring.post(&read);
-    let flush = rig
-        .ring
-        .post(&[readable(HEADER + 32, 16), writable(STATUS + 1, 1)]);
+    let read = rig.post(0, VIRTIO_BLK_T_IN, 0, &[writable(DATA, 512)]);
+    let flush = rig.post(1, VIRTIO_BLK_T_FLUSH, 0, &[]);
     rig.ring.kick();
     until("both hang", || remote.stuck.0.lock().unwrap().len() == 2);
 
@@ -405,22 +378,12 @@ fn a_slow_write_and_its_flush_continue_across_checkpoints_and_a_takeover_repeats
     });
     let data = [[1; 1024], [2; 1024], [3; 1024]].concat();
     rig.memory.put(DATA + 8192, &data);
-    rig.header(HEADER + 32, VIRTIO_BLK_T_OUT, 0);
     remote.accepted.store(0, SeqCst);
-    let head = rig.ring.post(&[
-        readable(HEADER + 32, 16),
-        readable(DATA + 8192, 3072),
-        writable(STATUS + 1, 1),
-    ]);
+    let head = rig.post(1, VIRTIO_BLK_T_OUT, 0, &[readable(DATA + 8192, 3072)]);
     rig.ring.kick();
     let written = || -> Vec<u8> {
-        remote
-            .changes
-            .lock()
-            .unwrap()
-            .iter()
-            .flat_map(|change| change.1.clone())
-            .collect()
+        let changes = remote.changes.lock().unwrap();
+        changes.iter().flat_map(|change| change.1.clone()).collect()
     };
     for end in [1024, 2048, 3072] {
         remote.accepted.store(end as u64, SeqCst);
@@ -446,17 +409,13 @@ fn a_slow_write_and_its_flush_continue_across_checkpoints_and_a_takeover_repeats
 
 #[test]
 fn a_write_does_not_wait_for_a_backups_copy_on_a_disk_that_was_left() {
-    use super::super::{BlockConfig, disk::Disk, history::DiskHistory};
-
-    let (file, scratch) = (
-        tempfile::NamedTempFile::new().unwrap(),
-        tempfile::tempfile(),
-    );
+    use super::super::{disk::Disk, history::DiskHistory};
+    let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, [7; 4096]).unwrap();
     let config = BlockConfig::writable(file.path().into());
     let disk = Arc::new(Disk::open(&config, &crate::opened::OpenedFiles::default()).unwrap());
     let (history, remote) = (DiskHistory::new(&disk), Remote::new());
-    let backup = history.capture(scratch.unwrap());
+    let backup = history.capture(tempfile::tempfile().unwrap());
     remote.set_route(DiskRoute::Watched);
     std::thread::scope(|scope| {
         scope.spawn(|| history.before_write(&disk, 0..512, Some(&*remote)));

@@ -150,14 +150,18 @@ impl Rig {
         self.memory.put(at, &header);
     }
 
+    /// Makes a request available without a kick, with its header and status in the `index`th place. Returns its head.
+    fn post(&mut self, index: u64, kind: u32, sector: u64, data: &[Desc]) -> u16 {
+        let (header, status) = (HEADER + index * 32, writable(STATUS + index, 1));
+        self.header(header, kind, sector);
+        let chain = [&[readable(header, 16)], data, &[status]].concat();
+        self.ring.post(&chain)
+    }
+
     /// Sends one request with the given data buffers and waits for its status and used length.
     fn request(&mut self, kind: u32, sector: u64, data: &[Desc]) -> (u32, u32) {
-        self.header(HEADER, kind, sector);
         self.memory.write_obj(0xffu8, GuestAddress(STATUS)).unwrap();
-        let mut chain = vec![readable(HEADER, 16)];
-        chain.extend_from_slice(data);
-        chain.push(writable(STATUS, 1));
-        let head = self.ring.post(&chain);
+        let head = self.post(0, kind, sector, data);
         self.ring.kick();
         let (used, len) = self.ring.wait_used();
         assert_eq!(used, head);

@@ -94,7 +94,7 @@ fn writes_on_all_queues_complete_exactly_once_across_a_pause() {
                 rig.memory.read_obj::<u16>(flags).unwrap() == 0
             });
         }
-        assert_eq!(rig.device.counters().writes(), 4 * u64::from(EACH));
+        assert_eq!(rig.device.counters().writes.get(), 4 * u64::from(EACH));
         assert!(std::fs::read(&rig.path).unwrap().starts_with(&expected));
     }
 }

@@ -26,17 +26,11 @@ pub(super) struct NvmeDriver<'a> {
 }
 
 fn controller(host: &Host) -> (Arc<Nvme>, Arc<TestLevel>) {
-    let (mut socket, line) = (
-        Socket::new(1, Platform::Direct),
-        Arc::<TestLevel>::default(),
-    );
+    let mut socket = Socket::new(1, Platform::Direct);
+    let line = Arc::<TestLevel>::default();
     socket.pin = IntxLines::new(|_| line.clone()).pin(1);
-    let nvme = Nvme::new(
-        socket,
-        host.block(),
-        host.memory.clone(),
-        &TestMsi::default(),
-    );
+    let memory = host.memory.clone();
+    let nvme = Nvme::new(socket, host.block(), memory, &TestMsi::default());
     (nvme.unwrap(), line)
 }
 
@@ -59,23 +53,14 @@ impl<'a> NvmeDriver<'a> {
         self.host.put(RING, &[0; 0x4000]);
         self.counts = [0; 4];
         self.nvme.write_config(4, &[6, 0]);
-        for (register, value) in [
-            (0x24, 0x3_0003),
-            (0x28, RING),
-            (0x30, RING + 0x1000),
-            (CC, 1),
-        ] {
-            self.write(register, value);
-        }
-        assert_eq!(
-            self.execute(0, 5, [RING + 0x3000, 0, 0x3_0003_0001, 0]).0,
-            0
-        );
-        assert_eq!(
-            self.execute(0, 1, [RING + 0x2000, 0, 0x1_0001_0003_0001, 0])
-                .0,
-            0
-        );
+        self.write(0x24, 0x3_0003);
+        self.write(0x28, RING);
+        self.write(0x30, RING + 0x1000);
+        self.write(CC, 1);
+        let completion = [RING + 0x3000, 0, 0x3_0003_0001, 0];
+        assert_eq!(self.execute(0, 5, completion).0, 0);
+        let submission = [RING + 0x2000, 0, 0x1_0001_0003_0001, 0];
+        assert_eq!(self.execute(0, 1, submission).0, 0);
     }
 
     fn write(&self, register: u64, value: u64) {
@@ -89,6 +74,12 @@ impl<'a> NvmeDriver<'a> {
         u64::from_le_bytes(bytes)
     }
 
+    /// A word of guest memory that the controller may be changing.
+    fn word(&self, address: u64) -> u32 {
+        let at = GuestAddress(address);
+        self.host.memory.load(at, Ordering::SeqCst).unwrap()
+    }
+
     fn entry(&self, doorbell: usize, bytes: u64) -> u64 {
         RING + 0x1000 * doorbell as u64 + self.counts[doorbell] % ENTRIES * bytes
     }
@@ -98,14 +89,9 @@ impl<'a> NvmeDriver<'a> {
         self.counts[doorbell] += 1;
         let (new, memory) = ((old + 1) % ENTRIES, &self.host.memory);
         if self.has_shadow {
-            memory
-                .store(new as u32, GuestAddress(HEADER + offset), Ordering::SeqCst)
-                .unwrap();
-            if memory
-                .load::<u32>(GuestAddress(STATUS + offset), Ordering::SeqCst)
-                .unwrap()
-                != old as u32
-            {
+            let shadow = GuestAddress(HEADER + offset);
+            memory.store(new as u32, shadow, Ordering::SeqCst).unwrap();
+            if self.word(STATUS + offset) != old as u32 {
                 return;
             }
         }
@@ -116,22 +102,14 @@ impl<'a> NvmeDriver<'a> {
     fn send(&mut self, queue: usize, opcode: u64, fields: [u64; 4]) {
         let entry = self.entry(2 * queue, 64);
         self.host.put(entry, &(1 << 32 | opcode).to_le_bytes());
-        self.host
-            .put(entry + 24, fields.map(u64::to_le_bytes).as_flattened());
+        self.host.put_words(entry + 24, &fields);
         self.advance(2 * queue);
     }
 
     /// The status and the result.
     fn pop(&mut self, queue: usize) -> Option<(u32, u32)> {
-        let (doorbell, memory) = (2 * queue + 1, &self.host.memory);
-        let [last, result] = [12, 0].map(|at: u64| {
-            memory
-                .load::<u32>(
-                    GuestAddress(self.entry(doorbell, 16) + at),
-                    Ordering::SeqCst,
-                )
-                .unwrap()
-        });
+        let doorbell = 2 * queue + 1;
+        let [last, result] = [12, 0].map(|at: u64| self.word(self.entry(doorbell, 16) + at));
         (u64::from(last >> 16 & 1) != self.counts[doorbell] / ENTRIES % 2).then(|| {
             self.advance(doorbell);
             (last >> 17 & 0x7ff, result)
@@ -157,8 +135,7 @@ impl Driver for NvmeDriver<'_> {
             Io::Read => (2, sector, 7),
             Io::Zero => (8, sector, 7),
             Io::Discard => {
-                self.host
-                    .put(DATA, [8 << 32, sector].map(u64::to_le_bytes).as_flattened());
+                self.host.put_words(DATA, &[8 << 32, sector]);
                 (9, 4 << 32, 0)
             }
         };
@@ -196,12 +173,8 @@ fn what_windows_asks_at_its_start_succeeds_and_event_requests_wait_for_growth() 
     for feature in [1u64, 2, 4, 5, 6, 7, 8, 9, 10, 11] {
         let (status, value) = driver.execute(0, 0x0a, [0, 0, feature, 0]);
         assert_eq!(status, 0, "{feature}");
-        assert_eq!(
-            driver
-                .execute(0, 9, [0, 0, u64::from(value) << 32 | feature, 0])
-                .0,
-            0
-        );
+        let same = u64::from(value) << 32 | feature;
+        assert_eq!(driver.execute(0, 9, [0, 0, same, 0]).0, 0);
     }
     assert_eq!(driver.execute(0, 9, [0, 0, 1 << 40 | 11, 0]), (0, 0));
     for sectors in [2 * SECTORS, 3 * SECTORS] {
@@ -223,24 +196,13 @@ fn prp_lists_are_followed_across_pages_but_not_in_circles() {
     let mut driver = NvmeDriver::new(&host);
     let page = |index: u64| DATA + index * 4096;
     (0..5u8).for_each(|index| host.put(page(index.into()), &[index; 4096]));
-    host.put(
-        HEADER - 16,
-        [page(1), STATUS].map(u64::to_le_bytes).as_flattened(),
-    );
-    host.put(
-        STATUS,
-        [page(2), page(4)].map(u64::to_le_bytes).as_flattened(),
-    );
-    assert_eq!(
-        driver.execute(1, 1, [page(4) - 512, HEADER - 16, 0, 17]).0,
-        0
-    );
+    host.put_words(HEADER - 16, &[page(1), STATUS]);
+    host.put_words(STATUS, &[page(2), page(4)]);
+    let (status, _) = driver.execute(1, 1, [page(4) - 512, HEADER - 16, 0, 17]);
+    assert_eq!(status, 0);
     let expected = [&[3; 512][..], &[1; 4096], &[2; 4096], &[4; 512], &[0]].concat();
-    assert!(
-        std::fs::read(&host.config.path)
-            .unwrap()
-            .starts_with(&expected)
-    );
+    let image = std::fs::read(&host.config.path).unwrap();
+    assert!(image.starts_with(&expected));
     host.put(HEADER - 8, &(HEADER - 8).to_le_bytes());
     assert_eq!(driver.execute(1, 1, [DATA, HEADER - 8, 0, 31]).0, 0x13);
     assert_eq!(driver.execute(1, 2, [DATA, SEAM, 0, 15]).0, 4);

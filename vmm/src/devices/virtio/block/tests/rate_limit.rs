@@ -18,12 +18,9 @@ fn limited(limiter: &Arc<RateLimiter>) -> Rig {
 /// Posts writes that fill block `i` with the byte `i + 1`.
 fn post_writes(rig: &mut Rig, count: u64) {
     for i in 0..count {
-        let (header, data) = (HEADER + i * 32, DATA + i * BLOCK);
-        rig.header(header, VIRTIO_BLK_T_OUT, i * BLOCK / 512);
-        let bytes = [i as u8 + 1; BLOCK as usize];
-        rig.memory.put(data, &bytes);
-        let (data, status) = (readable(data, BLOCK as u32), writable(STATUS + i, 1));
-        rig.ring.post(&[readable(header, 16), data, status]);
+        let data = readable(DATA + i * BLOCK, BLOCK as u32);
+        rig.memory.put(data.address, &[i as u8 + 1; BLOCK as usize]);
+        rig.post(i, VIRTIO_BLK_T_OUT, i * BLOCK / 512, &[data]);
     }
     rig.ring.kick();
 }
@@ -75,7 +72,7 @@ fn throttled_requests_stay_in_the_ring_during_a_pause_and_lifting_the_limit_rele
         "the debt outlives the worker",
         || rig.ring.used_index() == 1,
     );
-    assert_eq!(rig.device.counters().throttled(), 1);
+    assert_eq!(rig.device.counters().throttled.get(), 1);
     limiter.set(0, 0);
     await_writes(&mut rig, 8);
 }
@@ -89,7 +86,7 @@ fn reads_count_their_bytes_but_discard_and_write_zeroes_do_not() {
         let list = ranges(&rig, &[(0, 1024, 0)]);
         rig.request(kind, 0, &[list]);
     }
-    assert_eq!(rig.device.counters().throttled(), 0);
+    assert_eq!(rig.device.counters().throttled.get(), 0);
     assert_eq!(rig.read(0, 512).0, VIRTIO_BLK_S_OK);
-    assert_eq!(rig.device.counters().throttled(), 1);
+    assert_eq!(rig.device.counters().throttled.get(), 1);
 }

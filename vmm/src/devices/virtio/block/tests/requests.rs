@@ -12,17 +12,17 @@ fn data_survives_a_write_a_flush_and_a_read_in_every_mode() {
             rig.request(VIRTIO_BLK_T_FLUSH, 0, &[]),
             (VIRTIO_BLK_S_OK, 1)
         );
-        assert_eq!(
-            &std::fs::read(&rig.path).unwrap()[5 * 512..][..8192],
-            data,
-            "{mode:?}"
-        );
+        let image = std::fs::read(&rig.path).unwrap();
+        assert_eq!(&image[5 * 512..][..8192], data, "{mode:?}");
         rig.memory.put(DATA, &[0; 8192]);
         assert_eq!(rig.read(5, 8192), (VIRTIO_BLK_S_OK, data), "{mode:?}");
         let counters = rig.device.counters();
-        assert_eq!((counters.reads(), counters.read_bytes()), (1, 8192));
-        assert_eq!((counters.writes(), counters.write_bytes()), (1, 8192));
-        assert_eq!((counters.flushes(), counters.io_errors()), (1, 0));
+        assert_eq!((counters.reads.get(), counters.read_bytes.get()), (1, 8192));
+        assert_eq!(
+            (counters.writes.get(), counters.write_bytes.get()),
+            (1, 8192)
+        );
+        assert_eq!((counters.flushes.get(), counters.io_errors.get()), (1, 0));
     }
 }
 
@@ -68,9 +68,8 @@ fn a_disk_in_memory_works_though_its_filesystem_may_lack_what_others_have() {
         assert_eq!(rig.write(0, &data), VIRTIO_BLK_S_OK);
         assert_eq!(rig.flush(), VIRTIO_BLK_S_OK);
         for unmap in [0, 1] {
-            let list = ranges(&rig, &[(8 + u64::from(unmap) * 8, 8, unmap)]);
-            let answer = rig.request(VIRTIO_BLK_T_WRITE_ZEROES, 0, &[list]);
-            assert_eq!(answer.0, VIRTIO_BLK_S_OK);
+            let list = [(8 + u64::from(unmap) * 8, 8, unmap)];
+            assert_eq!(rig.clear(VIRTIO_BLK_T_WRITE_ZEROES, &list), VIRTIO_BLK_S_OK);
         }
         let (status, seen) = rig.read(0, 1 << 20);
         assert_eq!(status, VIRTIO_BLK_S_OK);
@@ -153,7 +152,7 @@ fn requests_outside_the_disk_or_of_a_wrong_length_are_refused_and_change_nothing
         let seen = std::fs::read(&rig.path).unwrap();
         assert_eq!(seen.len() as u64, SECTORS * 512);
         assert!(seen[..seen.len() - 512].iter().all(|b| *b == 7));
-        assert_eq!(rig.device.counters().rejected(), 22);
+        assert_eq!(rig.device.counters().rejected.get(), 22);
         assert!(rig.interrupt.reset_cause().is_none());
     }
 }
@@ -178,13 +177,8 @@ fn unknown_and_unoffered_requests_are_unsupported() {
         ..MODE
     });
     let list = ranges(&rig, &[(0, 8, 0)]);
-    for kind in [
-        VIRTIO_BLK_T_DISCARD,
-        VIRTIO_BLK_T_WRITE_ZEROES,
-        2,
-        77,
-        u32::MAX,
-    ] {
+    let unoffered = [VIRTIO_BLK_T_DISCARD, VIRTIO_BLK_T_WRITE_ZEROES];
+    for kind in unoffered.into_iter().chain([2, 77, u32::MAX]) {
         let (status, len) = rig.request(kind, 0, &[list]);
         assert_eq!((status, len), (VIRTIO_BLK_S_UNSUPP, 1), "{kind}");
     }

@@ -4,7 +4,6 @@ use std::io;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use super::super::counters::add;
 use super::super::request::Status;
 use super::super::space_wait::is_full;
 use super::super::storage_errors::is_storage_error;
@@ -84,24 +83,24 @@ impl BlockWorker {
                 (Kind::Discard | Kind::WriteZeroes, Some(libc::EOPNOTSUPP)) => Status::Unsupported,
                 _ => Status::IoError,
             };
-            add(&counters.io_errors, 1);
+            counters.io_errors.add(1);
             if full {
-                add(&counters.no_space, 1);
+                counters.no_space.add(1);
             }
             self.log_failure(pending, &error, full);
             return self.answer(pending, status, 0);
         }
         match pending.kind {
             Kind::Read => {
-                add(&counters.reads, 1);
-                add(&counters.read_bytes, pending.bytes);
+                counters.reads.add(1);
+                counters.read_bytes.add(pending.bytes);
             }
             Kind::Write => {
-                add(&counters.writes, 1);
-                add(&counters.write_bytes, pending.bytes);
+                counters.writes.add(1);
+                counters.write_bytes.add(pending.bytes);
             }
-            Kind::Flush => add(&counters.flushes, 1),
-            Kind::Discard => add(&counters.discards, 1),
+            Kind::Flush => counters.flushes.add(1),
+            Kind::Discard => counters.discards.add(1),
             Kind::WriteZeroes | Kind::Answered => {}
         }
         let written = match pending.kind {

@@ -93,8 +93,8 @@ fn a_flush_on_a_full_host_is_an_io_error_with_its_own_count_and_an_unsupported_d
         let failed = Err(io::Error::from_raw_os_error(errno));
         worker.conclude(&pending, failed).unwrap();
         assert_eq!(memory.read_obj::<u8>(status).unwrap(), expected as u8);
-        assert_eq!(counters.io_errors(), io_errors);
-        assert_eq!(counters.no_space(), no_space);
+        assert_eq!(counters.io_errors.get(), io_errors);
+        assert_eq!(counters.no_space.get(), no_space);
     }
     assert_eq!(
         worker.finish::<VirtioBlk>().queues.into_active()[0]
@@ -131,7 +131,10 @@ fn writes_without_space_stall_the_vcpus_and_return_to_the_ring_in_their_order() 
         worker.conclude(&pending, result).unwrap();
         assert!(fence.is_stalled());
     }
-    assert_eq!((counters.io_errors(), counters.space_waits()), (0, 1));
+    assert_eq!(
+        (counters.io_errors.get(), counters.space_waits.get()),
+        (0, 1)
+    );
 
     let mut queue = worker
         .finish::<VirtioBlk>()
@@ -140,7 +143,7 @@ fn writes_without_space_stall_the_vcpus_and_return_to_the_ring_in_their_order() 
         .remove(1)
         .queue;
     assert!(!fence.is_stalled());
-    assert_eq!(counters.space_waits_ended(), 1);
+    assert_eq!(counters.space_waits_ended.get(), 1);
     assert_eq!(queue.next_used(), 2);
     let left = available(&mut queue, &memory);
     assert_eq!(left, [heads[0], heads[2], heads[4]]);
@@ -212,7 +215,7 @@ fn an_error_of_a_shared_disk_is_retried_unless_it_is_of_a_flush_or_the_guests_ow
         assert_eq!(counters.since_error.is_active(), errno != libc::ESTALE);
     }
     assert!(!fence.is_stalled(), "the guest can still use its network");
-    assert!(counters.io_errors() == 2 && counters.since_retry.is_active());
+    assert!(counters.io_errors.get() == 2 && counters.since_retry.is_active());
     worker.note_unanswered();
     std::thread::sleep(Duration::from_millis(5));
     assert!(counters.stall_time() >= Duration::from_millis(4));

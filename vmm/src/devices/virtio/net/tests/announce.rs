@@ -31,8 +31,8 @@ fn the_card_announces_its_address_whatever_the_driver_can() {
         assert_eq!(received(&far), expected());
         assert_eq!(expected().len(), 12 + 60, "the shortest frame there is");
         let handle = rig.device.handle();
-        assert_eq!(handle.counters().announced.load(Ordering::Relaxed), 1);
-        assert_eq!(handle.counters().tx_packets(), 0);
+        assert_eq!(handle.counters().announced.get(), 1);
+        assert_eq!(handle.counters().tx_packets.get(), 0);
     }
 }
 
@@ -151,12 +151,12 @@ fn an_announcer_makes_five_rounds_and_none_after_it_is_dropped() {
     let before = Instant::now();
     drop(Announcer::start(vec![handle.clone()], Duration::ZERO).unwrap());
     if before.elapsed() < Duration::from_millis(50) {
-        assert_eq!(handle.counters().announced.load(Ordering::Relaxed), 6);
+        assert_eq!(handle.counters().announced.get(), 6);
     }
     assert_eq!((rig.status(), rig.interrupt.config_count()), (3, 2));
-    let announced = handle.counters().announced.load(Ordering::Relaxed);
+    let announced = handle.counters().announced.get();
     stays_true(Duration::from_millis(120), "no more is announced", || {
-        handle.counters().announced.load(Ordering::Relaxed) == announced
+        handle.counters().announced.get() == announced
     });
 }
 

@@ -75,7 +75,10 @@ fn throttled_frames_survive_a_pause_and_lifting_the_limit_releases_them() {
     assert!(ticks <= 5, "a throttled worker spins");
     let handle = rig.device.handle();
     let counters = handle.counters();
-    assert_eq!((counters.rx_throttled(), counters.tx_throttled()), (1, 1));
+    assert_eq!(
+        (counters.rx_throttled.get(), counters.tx_throttled.get()),
+        (1, 1)
+    );
     limiters.iter().for_each(|limiter| limiter.set(0, 0));
     await_both_ways(&mut rig, &far);
 }

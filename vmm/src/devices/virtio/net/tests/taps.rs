@@ -130,7 +130,7 @@ fn datagrams_pass_a_real_tap_both_ways() {
             });
             assert!(received.unwrap()[42..] == payload, "to the guest, {len}");
         }
-        assert_eq!(rig.device.handle().counters().rx_dropped(), 0);
-        assert_eq!(rig.device.handle().counters().tx_dropped(), 0);
+        assert_eq!(rig.device.handle().counters().rx_dropped.get(), 0);
+        assert_eq!(rig.device.handle().counters().tx_dropped.get(), 0);
     });
 }

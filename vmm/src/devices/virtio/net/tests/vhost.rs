@@ -132,10 +132,10 @@ fn switching_under_load_loses_no_frame_and_counts_each_once() {
             }
         });
         let (counters, rounds) = (handle.counters(), rounds as u64);
-        assert_eq!(counters.tx_packets(), rounds + 1);
-        assert_eq!(counters.tx_bytes(), (rounds + 1) * 142);
-        assert_eq!(counters.rx_packets(), rounds * 20);
-        assert_eq!(counters.rx_bytes(), rounds * 20 * 1042);
+        assert_eq!(counters.tx_packets.get(), rounds + 1);
+        assert_eq!(counters.tx_bytes.get(), (rounds + 1) * 142);
+        assert_eq!(counters.rx_packets.get(), rounds * 20);
+        assert_eq!(counters.rx_bytes.get(), rounds * 20 * 1042);
     });
 }
 

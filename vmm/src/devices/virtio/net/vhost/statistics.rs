@@ -5,7 +5,7 @@ use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::fs::FileExt;
 
-use super::super::counters::{NetCounters, add};
+use super::super::counters::NetCounters;
 use super::super::tap::TapQueue;
 use crate::kvm::tap_ioctl;
 
@@ -36,7 +36,7 @@ impl TapStatistics {
             &counters.rx_packets,
         ];
         for ((counter, now), last) in counters.into_iter().zip(now).zip(self.last) {
-            add(counter, now.saturating_sub(last));
+            counter.add(now.saturating_sub(last));
         }
         self.last = now;
         Ok(())

@@ -2,7 +2,7 @@
 
 use std::io;
 use std::os::fd::AsRawFd;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::{Builder, JoinHandle};
 use std::time::{Duration, Instant};
 
@@ -15,6 +15,7 @@ use super::backend::Backend;
 use crate::devices::virtio::ActiveQueue;
 use crate::devices::virtio::QueuePosition;
 use crate::jail::calls::{Part, confine_thread};
+use crate::locked;
 use crate::memory::untracked::{UntrackedWriter, UntrackedWriters};
 
 /// How long the workers keep the queues at least. It outlasts the announcements after a migration, which the tap would
@@ -51,7 +52,7 @@ impl State {
 impl Switch {
     /// Starts serving `path` with workers.
     pub(crate) fn activate(&self, mut path: DataPath) -> io::Result<()> {
-        let mut state = self.lock();
+        let mut state = locked(&self.state);
         path.start_workers()?;
         state.path = Some(path);
         state.not_before = Some(Instant::now() + DELAY);
@@ -60,7 +61,7 @@ impl Switch {
 
     /// Tells the workers to stop, without waiting for them.
     pub(crate) fn request_quiesce(&self) {
-        let state = self.lock();
+        let state = locked(&self.state);
         state
             .path
             .iter()
@@ -72,12 +73,12 @@ impl Switch {
     pub(crate) fn park(&self) -> Option<Vec<QueuePosition>> {
         let path = self.take_path()?;
         let positions = path.park();
-        self.lock().parked = Some(path);
+        locked(&self.state).parked = Some(path);
         Some(positions)
     }
 
     pub(crate) fn unpark(&self) {
-        let mut state = self.lock();
+        let mut state = locked(&self.state);
         let Some(path) = state.parked.take() else {
             return;
         };
@@ -94,7 +95,7 @@ impl Switch {
 
     /// A worker may be waiting for a missing page, which must not block readers of the counters. So it is awaited without the lock.
     fn take_path(&self) -> Option<DataPath> {
-        let mut state = self.lock();
+        let mut state = locked(&self.state);
         state.stop_vhost();
         state.path.take().or_else(|| state.parked.take())
     }
@@ -109,7 +110,7 @@ impl Switch {
 
     /// Adds the traffic of vhost-net to the NIC's counters.
     pub(crate) fn update_counters(&self) {
-        let state = &mut *self.lock();
+        let state = &mut *locked(&self.state);
         if let (Some(backend), Some(path)) = (&mut state.backend, &state.path) {
             backend.update_counters(path);
         }
@@ -117,7 +118,10 @@ impl Switch {
 
     #[cfg(test)]
     pub(crate) fn uses_vhost(&self) -> bool {
-        self.lock().backend.as_ref().is_some_and(|b| b.is_running)
+        locked(&self.state)
+            .backend
+            .as_ref()
+            .is_some_and(|b| b.is_running)
     }
 
     /// Makes the thread decide again. Takes no lock, so workers may call it.
@@ -130,7 +134,7 @@ impl Switch {
 
     fn run(&self, epoll: &Epoll, ring_error: &EventFd, writers: &UntrackedWriters) {
         loop {
-            let mut state = self.lock();
+            let mut state = locked(&self.state);
             if state.backend.is_none() {
                 return;
             }
@@ -141,10 +145,6 @@ impl Switch {
             // With valid arguments, only a signal makes this fail.
             let _ = epoll.wait(timeout_ms, &mut [EpollEvent::default(); 2]);
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -197,7 +197,7 @@ fn reconcile(
 
 impl UntrackedWriter for Switch {
     fn suspend(&self) {
-        let mut state = self.lock();
+        let mut state = locked(&self.state);
         state.stop_vhost();
         state.not_before = state.not_before.map(|_| Instant::now() + DELAY);
         drop(state);
@@ -229,7 +229,7 @@ impl SwitchThread {
             let edge = EpollEvent::new(EventSet::IN | EventSet::EDGE_TRIGGERED, 0);
             epoll.ctl(ControlOperation::Add, source.as_raw_fd(), edge)?;
         }
-        switch.lock().backend = Some(Backend::new(files));
+        locked(&switch.state).backend = Some(Backend::new(files));
         writers.register(Arc::<Switch>::downgrade(&switch));
         let shared = switch.clone();
         let thread = Builder::new().name(format!("switch-{id}")).spawn(move || {
@@ -244,7 +244,7 @@ impl SwitchThread {
 
 impl Drop for SwitchThread {
     fn drop(&mut self) {
-        self.switch.lock().backend = None;
+        locked(&self.switch.state).backend = None;
         self.switch.wake();
         if let Some(thread) = self.thread.take() {
             // The thread has reported a panic itself.

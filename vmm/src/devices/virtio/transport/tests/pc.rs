@@ -1,9 +1,8 @@
 //! Tests of what a PC adds: legacy interrupts, and other root buses.
 
-use godwit_proto::device::{Connection, Device, DeviceKind};
-
 use super::*;
 use crate::memory::layout::{PCI_ECAM_START, PCI_OTHER_BUSES};
+use crate::testing::named_nic;
 
 /// Two devices that share a line.
 fn sharing(source: Option<&Machine>) -> Machine {
@@ -36,9 +35,8 @@ fn a_shared_line_is_asserted_while_any_enabled_pin_is() {
     assert!(machine.is_asserted(1));
 
     second.set_command(0x406);
-    let mut status = [0];
-    machine.ecam_read(5, 6, &mut status);
-    assert_eq!((machine.is_asserted(1), status[0] & 8), (false, 8));
+    let [status] = machine.config(5, 6);
+    assert_eq!((machine.is_asserted(1), status & 8), (false, 8));
     second.set_command(6);
     assert!(machine.is_asserted(1));
     second.enable_msix();
@@ -73,22 +71,10 @@ fn a_restore_asserts_only_the_pins_that_were_asserted() {
 
 #[test]
 fn a_nic_is_only_at_the_address_of_its_name() {
-    let machine = Machine::pc(&[Device {
-        slot: 2,
-        kind: DeviceKind::Nic,
-        id: "lan".into(),
-        connection: Connection {
-            name: "enp6s18".parse().ok(),
-            ..Connection::default()
-        },
-    }]);
+    let machine = Machine::pc(&[named_nic(2, "enp6s18")]);
     machine.add(2, probe());
     let functions = (0..8 << 8).map(|function| PCI_ECAM_START + (function << 12));
-    let virtio = Vec::from_iter(functions.filter(|address| {
-        let mut vendor = [0; 2];
-        machine.read(*address, &mut vendor);
-        vendor == [0xf4, 0x1a]
-    }));
+    let virtio = Vec::from_iter(functions.filter(|at| machine.load(*at) == [0xf4, 0x1a]));
     assert_eq!(virtio, [PCI_ECAM_START + (6 << 20) + (18 << 15)]);
     let bar = PCI_OTHER_BUSES.start;
     machine.write(virtio[0] + 0x10, &(bar as u32).to_le_bytes());
