@@ -403,7 +403,6 @@ impl DataDir {
         self.0.join(Pool::IN_DATA_DIR)
     }
 
-    /// The locations that [`Storage`] uses or must protect.
     /// The scratch space of running jobs.
     pub(crate) fn jobs(&self) -> PathBuf {
         self.0.join("running-jobs")
@@ -429,6 +428,7 @@ impl DataDir {
         self.0.join("replica-before-recovery")
     }
 
+    /// The locations that [`Storage`] uses or must protect.
     pub(crate) fn storage_layout(&self) -> Layout {
         Layout {
             data_dir: self.0.clone(),
@@ -459,6 +459,7 @@ fn close(path: &Path) -> std::io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::fixtures::data_dir;
 
     fn config() -> NodeConfig {
         NodeConfig {
@@ -484,13 +485,12 @@ mod tests {
 
     #[test]
     fn a_configuration_is_read_as_it_was_written_and_unknown_fields_are_named() {
-        let dir = tempfile::tempdir().unwrap();
-        let data = DataDir::open(dir.path()).unwrap();
+        let (_dir, data) = data_dir();
         assert!(NodeConfig::load(&data).is_err());
         config().save(&data).unwrap();
         assert_eq!(NodeConfig::load(&data).unwrap(), config());
         assert_eq!(config().address(), "192.0.2.7:7400");
-        let path = dir.path().join(CONFIG);
+        let path = data.config();
         let text = fs::read_to_string(&path).unwrap();
         fs::write(&path, text.replace("failure_domain", "failure_demain")).unwrap();
         let error = NodeConfig::load(&data).unwrap_err();
@@ -499,8 +499,7 @@ mod tests {
 
     #[test]
     fn the_files_of_a_node_that_has_left_go_and_disks_that_users_kept_stay() {
-        let dir = tempfile::tempdir().unwrap();
-        let data = DataDir::open(dir.path()).unwrap();
+        let (_dir, data) = data_dir();
         let volumes = data.volumes();
         for kept in [None, Some("disk")] {
             for own in [data.images(), data.replica(), volumes.clone()] {
@@ -515,7 +514,7 @@ mod tests {
             }
             data.clear().unwrap();
             data.clear().unwrap();
-            let left = fs::read_dir(dir.path()).unwrap().flatten();
+            let left = fs::read_dir(data.path()).unwrap().flatten();
             let left: Vec<_> = left.map(|entry| entry.path()).collect();
             assert_eq!(left, kept.map(|_| volumes.clone()).as_slice());
         }
@@ -524,8 +523,7 @@ mod tests {
 
     #[test]
     fn vms_cannot_use_the_files_of_the_node_whatever_is_configured() {
-        let dir = tempfile::tempdir().unwrap();
-        let data = DataDir::open(dir.path()).unwrap();
+        let (_dir, data) = data_dir();
         let everything = ["/".into(), data.path().to_owned()];
         for roots in [None, Some(&everything[..])] {
             let storage = crate::storage::open_for_test(&data, roots);
@@ -551,21 +549,19 @@ mod tests {
 
     #[test]
     fn a_configuration_is_read_as_editors_save_it() {
-        let dir = tempfile::tempdir().unwrap();
-        let data = DataDir::open(dir.path()).unwrap();
+        let (_dir, data) = data_dir();
         let text = serde_json::to_string_pretty(&config()).unwrap();
         let text = format!("\u{feff}{}\r\n", text.replace('\n', "\r\n"));
         let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
         for bytes in [text.into_bytes(), utf16] {
-            fs::write(dir.path().join(CONFIG), bytes).unwrap();
+            fs::write(data.config(), bytes).unwrap();
             assert_eq!(NodeConfig::load(&data).unwrap(), config());
         }
     }
 
     #[test]
     fn a_value_that_no_command_takes_is_refused_with_its_field_and_file() {
-        let dir = tempfile::tempdir().unwrap();
-        let data = DataDir::open(dir.path()).unwrap();
+        let (_dir, data) = data_dir();
         for (field, value, part) in [
             ("name", "Web Server", "node name must be 1 to 63"),
             ("listen", "node1:7400", "listen: "),
@@ -575,7 +571,7 @@ mod tests {
         ] {
             let mut told = serde_json::to_value(config()).unwrap();
             told[field] = value.into();
-            fs::write(dir.path().join(CONFIG), told.to_string()).unwrap();
+            fs::write(data.config(), told.to_string()).unwrap();
             let error = NodeConfig::load(&data).unwrap_err().to_string();
             assert!(error.contains(CONFIG) && error.contains(part), "{error}");
         }
@@ -583,8 +579,7 @@ mod tests {
 
     #[test]
     fn a_node_that_others_cannot_reach_is_one_and_it_is_told() {
-        let dir = tempfile::tempdir().unwrap();
-        let data = DataDir::open(dir.path()).unwrap();
+        let (_dir, data) = data_dir();
         let told = |advertise: Option<&str>, listen: &str| {
             let config = NodeConfig {
                 advertise: advertise.map(str::to_owned),

@@ -2,13 +2,35 @@
 
 use godwit_control_plane::state::State;
 use godwit_control_plane::workload::{Size, Workload};
+use godwit_network::mesh::Placed;
 use godwit_proto::cluster::{Command, Entry, MachineNet, NodeCommand, NodeReport};
 use godwit_proto::id::{NodeId, Timestamp};
 
+use crate::config::DataDir;
 use crate::consensus::cluster_log::new_entry;
 
 pub(crate) fn node(number: u8) -> NodeId {
     NodeId::from_bytes([number; 16])
+}
+
+/// An empty data directory, which exists as long as the first value.
+pub(crate) fn data_dir() -> (tempfile::TempDir, DataDir) {
+    let dir = tempfile::tempdir().unwrap();
+    let data = DataDir::open(dir.path()).unwrap();
+    (dir, data)
+}
+
+/// VM 5 of the default NAT network on the node `at`.
+pub(crate) fn placed(at: NodeId, next: Option<NodeId>) -> Placed {
+    Placed {
+        mac: godwit_network::mac(5),
+        address: [10, 86, 0, 5].into(),
+        at: vec![at],
+        next,
+        is_next_standby: false,
+        homes: Vec::new(),
+        left: None,
+    }
 }
 
 pub(crate) fn size(nodes: u32, guests: u32, services: u32) -> Size {

@@ -250,11 +250,8 @@ async fn serve(
         }
         None => {}
     }
-    tasks.spawn(
-        node.notifier
-            .clone()
-            .report_findings(node.pools.clone(), options.dashboard.clone()),
-    );
+    let notifier = node.notifier.clone();
+    tasks.spawn(notifier.report_findings(node.pools.clone(), options.dashboard.clone()));
     if let Some(monitoring) = monitoring {
         let router = godwit_api::monitoring(router.clone());
         tasks.spawn(godwit_api::serve(router, monitoring, stopped.clone()));

@@ -185,14 +185,15 @@ impl Node {
             crate::config::DataDir::untouched(storage.data_dir()).forwarder(),
             opened.guests.program.clone(),
         );
-        let admission = Admission::new(
-            credentials,
+        let admission = Arc::new(Admission {
+            me: id,
             config,
-            key.clone(),
-            opened.tokens,
-            log.clone(),
-            reporter.clone(),
-        );
+            certificate: credentials.authority.clone(),
+            key: key.clone(),
+            tokens: opened.tokens,
+            log: log.clone(),
+            reporter: reporter.clone(),
+        });
         let leaving = Arc::new(Leaving {
             me: id,
             name: name.clone(),
@@ -241,11 +242,7 @@ impl Node {
         });
         let arbiter =
             StandbyArbiter::new(id, replica.clone(), peers.clone(), opened.guests.clone());
-        let arbiter = opened
-            .agent
-            .arbiter
-            .get_or_init(|| Arc::new(arbiter))
-            .clone();
+        let arbiter = Arc::clone(opened.agent.arbiter.get_or_init(|| Arc::new(arbiter)));
         let notifier = Notifier::new(id, &name, log.clone(), peers.clone(), storage.clone());
         let jobs = Arc::new(Jobs {
             cluster: credentials.cluster(),

@@ -19,11 +19,11 @@ use godwit_proto::peer::{DataRequest, PeerRequest, PeerResponse};
 use godwit_proto::raft::{Member, StoreIdentity};
 use godwit_raft::recovery;
 use godwit_storage::Storage;
+use godwit_system::udp::unspecified_like;
 use serde::{Deserialize, Serialize};
 
 use crate::config::{DataDir, NodeConfig};
 use crate::host::clock::now_millis;
-use crate::network::addresses::unspecified_like;
 use crate::rpc::peer::peer_of;
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -54,11 +54,9 @@ pub struct Recovery {
 
 fn failed(path: &Path) -> impl FnOnce(io::Error) -> CodedError {
     move |error| {
-        CodedError::new(
-            ErrorCode::Other,
-            format!("cannot access {}: {error}", path.display()),
-        )
-        .with_fix("run this as root on the node, and check its free space")
+        let text = format!("cannot access {}: {error}", path.display());
+        CodedError::new(ErrorCode::Other, text)
+            .with_fix("run this as root on the node, and check its free space")
     }
 }
 
@@ -105,11 +103,10 @@ impl ClusterBackup {
                 .node(credentials.node)
                 .is_none_or(Node::is_witness)
         {
-            return Err(CodedError::new(
-                ErrorCode::WrongState,
-                "this node lacks the CA key, is a witness, or is not the daemon's",
-            )
-            .with_fix("run this on a voter that can run VMs, with its --data-dir and --socket"));
+            let text = "this node lacks the CA key, is a witness, or is not the daemon's";
+            return Err(CodedError::new(ErrorCode::WrongState, text).with_fix(
+                "run this on a voter that can run VMs, with its --data-dir and --socket",
+            ));
         }
         let mut names = vec![CONFIG.to_owned()];
         for dir in SECRET_DIRS
@@ -123,10 +120,8 @@ impl ClusterBackup {
         }
         for name in names {
             let path = data.path().join(&name);
-            backup.files.insert(
-                name,
-                BASE64.encode(&fs::read(&path).map_err(failed(&path))?),
-            );
+            let content = fs::read(&path).map_err(failed(&path))?;
+            backup.files.insert(name, BASE64.encode(&content));
         }
         Ok(backup)
     }
@@ -160,14 +155,12 @@ impl ClusterBackup {
         // No daemon can have used the store of a restore that has not written its configuration.
         let was_interrupted = staging.exists() && !data.config().exists();
         if data.replica().exists() && !was_interrupted || is_other_node {
-            return Err(CodedError::new(
-                ErrorCode::AlreadyExists,
-                format!(
-                    "{} has a cluster state, or belongs to another node",
-                    data.path().display()
-                ),
-            )
-            .with_fix("if its state is intact, use `godwit cluster recover`; otherwise move its `replica` directory away, or use an empty data directory"));
+            let text = format!(
+                "{} has a cluster state, or belongs to another node",
+                data.path().display()
+            );
+            let fix = "if its state is intact, use `godwit cluster recover`; otherwise move its `replica` directory away, or use an empty data directory";
+            return Err(CodedError::new(ErrorCode::AlreadyExists, text).with_fix(fix));
         }
         if data.replica().exists() {
             // From here on, any failure leaves a directory that the next attempt accepts.
@@ -197,25 +190,13 @@ impl ClusterBackup {
         let staged = DataDir::untouched(&staging);
         let (credentials, _) = load_identity(&staged)?;
         let certificates = supersede_certificate(&staged).map_err(|error| error.coded())?;
-        let config = NodeConfig::load(if data.config().exists() {
-            data
-        } else {
-            &staged
-        })?;
-        let lost = state
-            .nodes()
-            .map(|node| node.id)
-            .filter(|id| *id != credentials.node)
-            .collect();
+        let has_config = data.config().exists();
+        let config = NodeConfig::load(if has_config { data } else { &staged })?;
+        let mut lost = BTreeSet::from_iter(state.nodes().map(|node| node.id));
+        lost.remove(&credentials.node);
         let responses = probe(data, &config, &credentials, &state).await;
-        let checked = responses.and_then(|responses| {
-            check_off(
-                &state,
-                &lost,
-                &responses,
-                "the cluster still exists: join this host to it as a new node, or use `godwit cluster recover` there",
-            )
-        });
+        let fix = "the cluster still exists: join this host to it as a new node, or use `godwit cluster recover` there";
+        let checked = responses.and_then(|responses| check_off(&state, &lost, &responses, fix));
         // It has the CA key.
         checked.inspect_err(|_| drop(fs::remove_dir_all(&staging)))?;
         let mut summary = remove(&mut state, &lost, true)?;
@@ -229,13 +210,9 @@ impl ClusterBackup {
             cluster: credentials.cluster(),
             node: credentials.node,
         };
-        for name in self
-            .files
-            .keys()
-            .filter(|name| *name != CONFIG && staging.join(name).is_file())
-        {
+        for name in self.files.keys().filter(|name| *name != CONFIG) {
             let path = data.path().join(name);
-            if !path.exists() {
+            if staging.join(name).is_file() && !path.exists() {
                 move_secret(&staging.join(name), &path).map_err(failed(&path))?;
             }
         }
@@ -314,11 +291,8 @@ async fn probe(
             _ => Some((peer.id, None)),
         }
     });
-    Ok(futures_util::future::join_all(probes)
-        .await
-        .into_iter()
-        .flatten()
-        .collect())
+    let responses = futures_util::future::join_all(probes).await;
+    Ok(responses.into_iter().flatten().collect())
 }
 
 fn check_off(
@@ -345,12 +319,8 @@ fn set_images_aside(data: &DataDir, state: &State) -> io::Result<Option<PathBuf>
     let (kept, mut has_moved) = (data.previous_stores().join("images"), false);
     for entry in fs::read_dir(data.images()).into_iter().flatten() {
         let entry = entry?;
-        if entry
-            .file_name()
-            .to_string_lossy()
-            .parse()
-            .is_ok_and(|id| state.image(id).is_none())
-        {
+        let id = entry.file_name().to_string_lossy().parse();
+        if id.is_ok_and(|id| state.image(id).is_none()) {
             create_private_dir(&kept)?;
             fs::rename(entry.path(), kept.join(entry.file_name()))?;
             has_moved = true;
@@ -452,12 +422,8 @@ impl Recovery {
             );
         }
         let responses = probe(data, &config, &credentials, &state).await?;
-        check_off(
-            &state,
-            &lost,
-            &responses,
-            "power them off, or start this node's daemon again: the cluster may not need a recovery",
-        )?;
+        let fix = "power them off, or start this node's daemon again: the cluster may not need a recovery";
+        check_off(&state, &lost, &responses, fix)?;
         let mut doubts = Vec::new();
         for node in state
             .nodes()
@@ -527,16 +493,11 @@ impl Recovery {
             std::process::id()
         ));
         create_private_dir(&kept).map_err(failed(&kept))?;
-        recovery::write(
-            &new,
-            self.identity,
-            &self.state,
-            Member {
-                id: self.identity.node,
-                address: self.address,
-            },
-        )
-        .await?;
+        let member = Member {
+            id: self.identity.node,
+            address: self.address,
+        };
+        recovery::write(&new, self.identity, &self.state, member).await?;
         crate::store_swap::swap(&store, &new).map_err(failed(&store))?;
         [&kept, self.data.path()]
             .into_iter()

@@ -162,14 +162,10 @@ async fn export(
         .await
         .unwrap_or_else(|error| Err(error.into()))
         .map_err(|error| {
-            CodedError::new(
-                ErrorCode::Disk,
-                format!(
-                    "cannot write a temporary file in {}: {error}",
-                    scratch_dir().display()
-                ),
-            )
-            .with_fix("set TMPDIR of `godwit ui` or of the node to a directory with free space, or use `godwit volume export`")
+            let dir = scratch_dir();
+let text = format!("cannot write a temporary file in {}: {error}", dir.display());
+let fix = "set TMPDIR of `godwit ui` or of the node to a directory with free space, or use `godwit volume export`";
+CodedError::new(ErrorCode::Disk, text).with_fix(fix)
         })?;
     // The name goes into a header.
     let stem = volume

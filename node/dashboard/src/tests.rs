@@ -7,12 +7,13 @@ use axum::Router;
 use axum::body::{Body, Bytes};
 use axum::extract::Request;
 use axum::http::{HeaderMap, StatusCode, header};
-use axum::response::IntoResponse;
+use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use futures_util::{SinkExt, StreamExt};
 use godwit_client::{Client, Endpoint};
 use godwit_proto::api::CONSOLE_PROTOCOL;
 use hyper::server::conn::http1;
+use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
 use serde_json::{Value, json};
@@ -30,23 +31,30 @@ use crate::files::FILES;
 /// Longer than any step of these tests takes.
 const PATIENCE: Duration = Duration::from_secs(30);
 
+/// Accepts the upgrade of a request, and leaves the connection to `serve`.
+fn upgrade<F: Future<Output = ()> + Send + 'static>(
+    mut request: Request,
+    serve: impl FnOnce(TokioIo<Upgraded>) -> F + Send + 'static,
+) -> Response {
+    let upgrade = hyper::upgrade::on(&mut request);
+    tokio::spawn(async move { serve(TokioIo::new(upgrade.await.unwrap())).await });
+    let headers = [
+        (header::CONNECTION, "upgrade"),
+        (header::UPGRADE, CONSOLE_PROTOCOL),
+    ];
+    (StatusCode::SWITCHING_PROTOCOLS, headers).into_response()
+}
+
 /// A node that has the guests `web` and `red/web`, whose consoles repeat what they get, and the empty volume `data`.
 fn node() -> Router {
-    let console = |mut request: Request| async move {
-        let upgrade = hyper::upgrade::on(&mut request);
-        tokio::spawn(async move {
-            let mut console = TokioIo::new(upgrade.await.unwrap());
+    let console = |request: Request| async move {
+        upgrade(request, |mut console| async move {
             console.write_all(b"login: ").await.unwrap();
             let mut typed = [0; 64];
             while let Ok(length @ 1..) = console.read(&mut typed).await {
                 console.write_all(&typed[..length]).await.unwrap();
             }
-        });
-        let headers = [
-            (header::CONNECTION, "upgrade"),
-            (header::UPGRADE, CONSOLE_PROTOCOL),
-        ];
-        (StatusCode::SWITCHING_PROTOCOLS, headers)
+        })
     };
     let volume = || async {
         let volume = json!({
@@ -55,19 +63,12 @@ fn node() -> Router {
         });
         volume.to_string()
     };
-    let export = |mut request: Request| async move {
-        let upgrade = hyper::upgrade::on(&mut request);
-        tokio::spawn(async move {
-            let mut export = TokioIo::new(upgrade.await.unwrap());
+    let export = |request: Request| async move {
+        upgrade(request, |mut export| async move {
             // Only the last part, with the size: data would need 1 GiB of free space.
             export.write_u64_le(512).await.unwrap();
             export.write_u32_le(0).await.unwrap();
-        });
-        let headers = [
-            (header::CONNECTION, "upgrade"),
-            (header::UPGRADE, CONSOLE_PROTOCOL),
-        ];
-        (StatusCode::SWITCHING_PROTOCOLS, headers)
+        })
     };
     let events = || async {
         let parts = [&b"{\"revision\": 1}\n{\"revi"[..], b"sion\": 2}\n"];
@@ -151,9 +152,9 @@ impl Served {
         String::from_utf8(answer).unwrap()
     }
 
-    /// As [`Served::ask`], for an answer that must have this status.
-    async fn expect(&self, status: u16, request: &str, lines: &str, body: &str) -> String {
-        let answer = self.ask(request, lines, body).await;
+    /// Sends a request without a body, whose answer must have this status.
+    async fn expect(&self, status: u16, request: &str, lines: &str) -> String {
+        let answer = self.ask(request, lines, "").await;
         assert!(
             answer.starts_with(&format!("HTTP/1.1 {status}")),
             "{request}: {answer}"
@@ -163,7 +164,7 @@ impl Served {
 
     async fn exchange(&self) -> String {
         let lines = bearer(&self.token);
-        let answer = self.expect(200, "POST /ui/session", &lines, "").await;
+        let answer = self.expect(200, "POST /ui/session", &lines).await;
         answer.rsplit("\r\n").next().unwrap().to_owned()
     }
 
@@ -200,22 +201,15 @@ async fn line(socket: &mut WebSocketStream<TcpStream>) -> Value {
 async fn a_token_is_exchanged_once_and_only_its_secret_opens_the_api() {
     let served = Served::start().await;
     for wrong in [String::new(), bearer("x"), bearer(&served.token)] {
-        served.expect(401, "GET /v1/cluster", &wrong, "").await;
+        served.expect(401, "GET /v1/cluster", &wrong).await;
     }
-    served
-        .expect(401, "POST /ui/session", &bearer("x"), "")
-        .await;
+    served.expect(401, "POST /ui/session", &bearer("x")).await;
     let secret = served.exchange().await;
-    let again = served
-        .ask("POST /ui/session", &bearer(&served.token), "")
-        .await;
-    assert!(
-        again.starts_with("HTTP/1.1 401") && again.contains("godwit ui"),
-        "{again}"
-    );
-    let answer = served
-        .expect(200, "GET /v1/cluster", &bearer(&secret), "")
-        .await;
+    let used = bearer(&served.token);
+    let again = served.expect(401, "POST /ui/session", &used).await;
+    assert!(again.contains("godwit ui"), "{again}");
+    let lines = bearer(&secret);
+    let answer = served.expect(200, "GET /v1/cluster", &lines).await;
     assert!(answer.contains("godwit-revision: 7"), "{answer}");
 }
 
@@ -234,7 +228,7 @@ async fn requests_to_other_names_are_refused() {
     }
     // A port that leads here from another machine, as with `ssh -L`.
     let answer = served
-        .expect(200, "GET /", "host: localhost:9000\r\n", "")
+        .expect(200, "GET /", "host: localhost:9000\r\n")
         .await;
     assert!(answer.contains("ws://localhost:9000;"), "{answer}");
 }
@@ -243,8 +237,7 @@ async fn requests_to_other_names_are_refused() {
 async fn every_file_that_the_page_names_is_served_with_a_strict_policy() {
     let served = Served::start().await;
     for (path, kind, content) in FILES {
-        let answer = served.ask(&format!("GET /{path}"), "", "").await;
-        assert!(answer.starts_with("HTTP/1.1 200"), "{path}: {answer}");
+        let answer = served.expect(200, &format!("GET /{path}"), "").await;
         for line in [
             kind,
             "default-src 'none'",
@@ -264,7 +257,7 @@ async fn every_file_that_the_page_names_is_served_with_a_strict_policy() {
             assert!(is_there, "{path} imports {name}, which is not served");
         }
     }
-    served.expect(404, "GET /../Cargo.toml", "", "").await;
+    served.expect(404, "GET /../Cargo.toml", "").await;
 }
 
 #[tokio::test]
@@ -286,16 +279,12 @@ async fn a_change_reaches_the_node_as_it_is_and_without_the_secret() {
             json!({"key": "k-1", "body": r#"{"name": "web"}"#, "has_secret": false})
         );
     }
-    served
-        .expect(413, "POST /v1/guests", &lines, &"x".repeat(65 << 10))
-        .await;
-    let answer = served
-        .ask("GET /v1/guests/none", &bearer(&secret), "")
-        .await;
-    assert!(
-        answer.starts_with("HTTP/1.1 404") && answer.contains("no such guest"),
-        "{answer}"
-    );
+    let long = "x".repeat(65 << 10);
+    let answer = served.ask("POST /v1/guests", &lines, &long).await;
+    assert!(answer.starts_with("HTTP/1.1 413"), "{answer}");
+    let lines = bearer(&secret);
+    let answer = served.expect(404, "GET /v1/guests/none", &lines).await;
+    assert!(answer.contains("no such guest"), "{answer}");
 }
 
 #[tokio::test]
@@ -310,10 +299,8 @@ async fn a_watch_comes_as_whole_lines_until_it_ends() {
     assert!(matches!(socket.next().await, Some(Ok(Message::Close(_)))));
     let mut socket = served.websocket("/ui/stream/v1/none", &secret).await;
     let told = line(&mut socket).await;
-    assert_eq!(
-        (&told["type"], &told["status"]),
-        (&json!("failure"), &json!(404))
-    );
+    assert_eq!(told["type"], "failure");
+    assert_eq!(told["status"], 404);
     assert_eq!(told["failure"]["message"], "there is no such guest");
 }
 
@@ -340,10 +327,10 @@ async fn a_console_shows_what_the_guest_writes_and_passes_on_what_is_typed() {
 async fn a_screen_needs_the_secret_and_carries_bytes_unchanged() {
     let served = Served::start().await;
     let secret = served.exchange().await;
-    served.expect(401, "GET /ui/screen/web", "", "").await;
+    served.expect(401, "GET /ui/screen/web", "").await;
     let authorized = bearer(&secret);
     served
-        .expect(400, "GET /ui/screen/..%2Fb", &authorized, "")
+        .expect(400, "GET /ui/screen/..%2Fb", &authorized)
         .await;
 
     let mut socket = served.websocket("/ui/screen/web", &secret).await;
@@ -362,12 +349,12 @@ async fn a_screen_needs_the_secret_and_carries_bytes_unchanged() {
 async fn an_export_needs_the_secret_and_a_download_needs_a_ticket() {
     let served = Served::start().await;
     let secret = served.exchange().await;
-    served.expect(401, "GET /ui/export/v/raw", "", "").await;
+    served.expect(401, "GET /ui/export/v/raw", "").await;
     served
-        .expect(400, "GET /ui/export/v/%0d%0avmdk", &bearer(&secret), "")
+        .expect(400, "GET /ui/export/v/%0d%0avmdk", &bearer(&secret))
         .await;
     served
-        .expect(404, &format!("GET /ui/download/{secret}"), "", "")
+        .expect(404, &format!("GET /ui/download/{secret}"), "")
         .await;
     let failure = line(&mut served.websocket("/ui/export/v/raw", &secret).await).await;
     assert_eq!(failure["failure"]["name"], "NotFound");
@@ -381,20 +368,20 @@ async fn a_download_ticket_works_once() {
     assert_eq!(ready["type"], "ready", "{ready}");
     let request = format!("GET {}", ready["path"].as_str().unwrap());
     // A wrong ticket neither gets the file nor uses up the right one.
-    served.expect(404, &format!("{request}0"), "", "").await;
+    served.expect(404, &format!("{request}0"), "").await;
 
-    let first = served.expect(200, &request, "", "").await;
+    let first = served.expect(200, &request, "").await;
     let (head, body) = first.split_once("\r\n\r\n").unwrap();
     assert!(head.contains("data.raw"), "{head}");
     assert_eq!(body.as_bytes(), [0_u8; 512]);
-    served.expect(404, &request, "", "").await;
+    served.expect(404, &request, "").await;
 }
 
 #[tokio::test]
 async fn an_upload_needs_the_secret_and_the_size_that_it_has_announced() {
     let served = Served::start().await;
     let secret = served.exchange().await;
-    served.expect(401, "GET /ui/upload/a/1", "", "").await;
+    served.expect(401, "GET /ui/upload/a/1", "").await;
     let empty = line(&mut served.websocket("/ui/upload/a/0", &secret).await).await;
     assert!(empty["failure"].to_string().contains("is empty"), "{empty}");
     let mut socket = served.websocket("/ui/upload/a/1", &secret).await;

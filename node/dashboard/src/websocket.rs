@@ -49,10 +49,8 @@ pub(crate) fn upgrade<F: Future<Output = Result<(), Error>> + Send>(
 ));
     }
     let (Some(key), Some(upgrade)) = (key, upgrade) else {
-        let error = CodedError::new(
-            ErrorCode::RequestInvalid,
-            "this path requires a WebSocket connection",
-        );
+        let text = "this path requires a WebSocket connection";
+        let error = CodedError::new(ErrorCode::RequestInvalid, text);
         return Err(ApiError::with_status(StatusCode::UPGRADE_REQUIRED, error));
     };
     let proof = digest(

@@ -25,18 +25,14 @@ const TOO_SLOW: Duration = Duration::from_millis(200);
 pub(crate) fn look(data_dir: &Path) -> Vec<Finding> {
     let place = existing(data_dir);
     let at = place.display();
-    let sizes = match (statvfs(&place), statfs(&place)) {
-        (Ok(sizes), Ok(found)) => Some((sizes.f_bavail * sizes.f_frsize, found.f_type as u64)),
-        _ => None,
-    };
-    let Some((free, kind)) = sizes else {
+    let (Ok(sizes), Ok(file_system)) = (statvfs(&place), statfs(&place)) else {
         let text = format!("cannot inspect {at}");
         return vec![Finding::note("disk", text).with_fix("sudo godwit doctor")];
     };
     let times = time_writes(&place);
     vec![
-        room(&at.to_string(), free),
-        medium(&at.to_string(), kind),
+        room(&at.to_string(), sizes.f_bavail * sizes.f_frsize),
+        medium(&at.to_string(), file_system.f_type as u64),
         writes(times),
     ]
 }

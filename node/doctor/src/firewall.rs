@@ -45,27 +45,19 @@ pub(crate) fn look(host: &Host, setup: &Setup, networks: &[Network]) -> Vec<Find
         }
     }
     if findings.is_empty() {
-        let networks = if networks.is_empty() {
-            ""
-        } else {
-            " or networks"
+        let text = match networks {
+            [] => "none found that blocks this node's ports",
+            _ => "none found that blocks this node's ports or networks",
         };
-        findings.push(Finding::ok(
-            SUBJECT,
-            format!("none found that blocks this node's ports{networks}"),
-        ));
+        findings.push(Finding::ok(SUBJECT, text));
     }
     findings
 }
 
 fn ports(host: &Host, setup: &Setup, firewall: &HostFirewall) -> Vec<Blocked> {
     let (address, port) = (setup.address().ip(), setup.address().port());
-    let mut found = firewall.on_ports(
-        &format!("cluster traffic on UDP port {port}"),
-        address,
-        Protocol::Udp,
-        port..=port,
-    );
+    let what = format!("cluster traffic on UDP port {port}");
+    let mut found = firewall.on_ports(&what, address, Protocol::Udp, port..=port);
     let ephemeral = host
         .read("proc/sys/net/ipv4/ip_local_port_range")
         .unwrap_or_default();
@@ -82,12 +74,8 @@ fn ports(host: &Host, setup: &Setup, firewall: &HostFirewall) -> Vec<Blocked> {
         ] {
             let Some(listen) = listen else { continue };
             let port = listen.port();
-            found.extend(firewall.on_ports(
-                &format!("{name} on TCP port {port}"),
-                listen.ip(),
-                Protocol::Tcp,
-                port..=port,
-            ));
+            let what = format!("{name} on TCP port {port}");
+            found.extend(firewall.on_ports(&what, listen.ip(), Protocol::Tcp, port..=port));
         }
     }
     found

@@ -20,6 +20,13 @@ impl Host {
         Self { root: root.into() }
     }
 
+    #[cfg(test)]
+    pub(crate) fn write(&self, path: &str, text: &str) {
+        let path = self.root.join(path);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, text).unwrap();
+    }
+
     /// The text of a file, such as `proc/meminfo`; `None` if it cannot be read.
     pub(crate) fn read(&self, path: &str) -> Option<String> {
         fs::read_to_string(self.root.join(path)).ok()

@@ -4,25 +4,20 @@ use super::finding::Finding;
 use super::host::Host;
 
 pub(crate) fn check(host: &Host) -> Vec<Finding> {
-    let setting = |path| host.read(path).map(|text| text.trim().to_owned());
+    let is_set = |path| host.read(path).is_some_and(|text| text.trim() != "0");
     let mut findings = Vec::new();
     // With 1, only privileged processes may use it, and that of a VM is not.
-    if setting("proc/sys/kernel/io_uring_disabled").is_some_and(|value| value != "0") {
+    if is_set("proc/sys/kernel/io_uring_disabled") {
         let text = "disabled: each disk of a VM serves one request at a time";
         findings.push(Finding::note("io_uring", text).with_fix(
             "echo kernel.io_uring_disabled=0 | sudo tee /etc/sysctl.d/90-godwit.conf && sudo sysctl --system",
         ));
     }
-    if setting("sys/module/zfs/parameters/zfs_dmu_offset_next_sync")
-        .is_some_and(|value| value != "0")
-    {
+    if is_set("sys/module/zfs/parameters/zfs_dmu_offset_next_sync") {
         let text =
             "looking for holes in a volume briefly blocks its VM, during backups and resyncs";
-        findings.push(
-            Finding::note("zfs", text).with_fix(
-                "set the module parameter zfs_dmu_offset_next_sync=0 if a pool is on ZFS",
-            ),
-        );
+        let fix = "set the module parameter zfs_dmu_offset_next_sync=0 if a pool is on ZFS";
+        findings.push(Finding::note("zfs", text).with_fix(fix));
     }
     findings
 }
@@ -41,11 +36,9 @@ mod tests {
             ("proc/sys/kernel/io_uring_disabled", "io_uring"),
             ("sys/module/zfs/parameters/zfs_dmu_offset_next_sync", "zfs"),
         ] {
-            let path = root.path().join(path);
-            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
-            std::fs::write(&path, "1\n").unwrap();
+            host.write(path, "1\n");
             assert!(lines(&check(&host)).starts_with(&format!("note     {subject}")));
-            std::fs::write(&path, "0\n").unwrap();
+            host.write(path, "0\n");
             assert_eq!(check(&host), []);
         }
     }

@@ -42,20 +42,13 @@ fn open_files(limits: &str, is_daemon: bool) -> Option<Finding> {
     } else {
         "this shell"
     };
-    Some(match most < ENOUGH_FILES {
-        true => {
-            let text = format!(
-                "{whose} is limited to {most} open files: too few for hundreds of VMs or clients"
-            );
-            Finding::note("open files", text).with_fix(
-                "set LimitNOFILE=1048576 in the systemd unit, or run `ulimit -n 1048576` before `godwit node`",
-            )
-        }
-        false => Finding::ok(
-            "open files",
-            format!("{whose} is limited to {most} open files"),
-        ),
-    })
+    let text = format!("{whose} is limited to {most} open files");
+    if most >= ENOUGH_FILES {
+        return Some(Finding::ok("open files", text));
+    }
+    let text = format!("{text}: too few for hundreds of VMs or clients");
+    let fix = "set LimitNOFILE=1048576 in the systemd unit, or run `ulimit -n 1048576` before `godwit node`";
+    Some(Finding::note("open files", text).with_fix(fix))
 }
 
 /// The lowest limit of the daemon's cgroup and its parents, in either version of the hierarchy.
@@ -78,10 +71,8 @@ fn tasks(host: &Host, daemon: i32) -> Option<Finding> {
     let text = format!(
         "the daemon and its helpers are limited to {most} threads: too few for hundreds of volumes"
     );
-    Some(
-        Finding::note("threads", text)
-            .with_fix("set TasksMax=infinity in the systemd unit and its slice"),
-    )
+    let fix = "set TasksMax=infinity in the systemd unit and its slice";
+    Some(Finding::note("threads", text).with_fix(fix))
 }
 
 /// Kernels before 5.12 count the rings of io_uring, by which guests reach their disks.
@@ -123,17 +114,10 @@ Max address space         unlimited            unlimited            bytes
             ("3:pids:/a\n0::/", "pids/a", "512", true),
         ] {
             let root = tempfile::tempdir().unwrap();
-            let file = format!("sys/fs/cgroup/{directory}/pids.max");
-            for (path, text) in [("proc/7/cgroup", groups), (file.as_str(), limit)] {
-                let path = root.path().join(path);
-                std::fs::create_dir_all(path.parent().unwrap()).unwrap();
-                std::fs::write(path, text).unwrap();
-            }
-            assert_eq!(
-                tasks(&Host::at(root.path()), 7).is_some(),
-                is_low,
-                "{file} {limit}"
-            );
+            let host = Host::at(root.path());
+            host.write("proc/7/cgroup", groups);
+            host.write(&format!("sys/fs/cgroup/{directory}/pids.max"), limit);
+            assert_eq!(tasks(&host, 7).is_some(), is_low, "{directory} {limit}");
         }
     }
 

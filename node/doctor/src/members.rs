@@ -1,14 +1,13 @@
 //! The other members of the cluster, as this machine's daemon sees them.
 
-use std::io;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
+use std::net::ToSocketAddrs;
 use std::time::Duration;
 
 use godwit_control_plane::feature_level::unsupported_daemon;
 use godwit_proto::api::{Node, NodeState, NodeUsage, SlowLink, Usage};
 use godwit_proto::codes::ErrorCode;
 use godwit_raft::MAX_ROUND_TRIP;
-use rustix::net::sockopt::{ip_mtu, ipv6_mtu};
+use godwit_system::udp::path_mtu;
 
 use super::finding::Finding;
 
@@ -27,15 +26,10 @@ const LEAST_MTU: u32 = 1280;
 pub(crate) fn look(own: &str, nodes: &[Node], usage: &Usage) -> Vec<Finding> {
     let others: Vec<_> = nodes.iter().filter(|node| node.id != own).collect();
     let mut findings = Vec::new();
-    if let Some(lacks) = usage
-        .nodes
-        .get(own)
-        .and_then(|usage| usage.jail_lacks.as_ref())
-    {
-        findings.push(jail(lacks));
+    if let Some(own) = usage.nodes.get(own) {
+        findings.extend(own.jail_lacks.as_deref().map(jail));
+        findings.extend(unexplained(&own.unexplained_files));
     }
-    let own_files = usage.nodes.get(own).map(|usage| &usage.unexplained_files);
-    findings.extend(own_files.and_then(|files| unexplained(files)));
     if others.is_empty() {
         return findings;
     }
@@ -83,15 +77,11 @@ fn reached(others: &[&Node], usage: &Usage) -> Finding {
         return Finding::ok("members", format!("reachable: {names}"));
     }
     let lost = silent.iter().all(|node| node.state == NodeState::Lost);
-    let text = format!(
-        "no response from {}{}",
-        some(silent.iter().map(|node| &*node.name)),
-        if lost {
-            " (also unreachable from other nodes)"
-        } else {
-            ""
-        }
-    );
+    let names = some(silent.iter().map(|node| &*node.name));
+    let text = match lost {
+        true => format!("no response from {names} (also unreachable from other nodes)"),
+        false => format!("no response from {names}"),
+    };
     let address = &silent[0].address;
     Finding::problem("members", ErrorCode::NodeNotReady, text).with_fix(format!(
         "check `systemctl status godwit` on that node, and that firewalls allow UDP to and from {address}"
@@ -183,25 +173,12 @@ pub(crate) fn latency(slow: &[SlowLink]) -> Option<Finding> {
 /// The largest packets that the kernel sends to each of the other members, by their names. None is sent.
 pub(crate) fn ways(own: &str, nodes: &[Node]) -> Vec<(String, u32)> {
     let others = nodes.iter().filter(|node| node.id != own).take(MAX_WAYS);
-    let ways = others.filter_map(|node| Some((node.name.clone(), mtu_to(&node.address).ok()?)));
+    let ways = others.filter_map(|node| Some((node.name.clone(), mtu_to(&node.address)?)));
     ways.collect()
 }
 
-fn mtu_to(address: &str) -> io::Result<u32> {
-    let address = address.to_socket_addrs()?.next();
-    let address = address.ok_or(io::ErrorKind::NotFound)?;
-    let any: SocketAddr = match address {
-        SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
-        SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
-    };
-    let socket = UdpSocket::bind(any)?;
-    // For UDP this only chooses the way.
-    socket.connect(address)?;
-    let mtu = match address {
-        SocketAddr::V4(_) => ip_mtu(&socket)?,
-        SocketAddr::V6(_) => ipv6_mtu(&socket)?,
-    };
-    Ok(mtu)
+fn mtu_to(address: &str) -> Option<u32> {
+    path_mtu(address.to_socket_addrs().ok()?.next()?).ok()
 }
 
 pub(crate) fn mtu(ways: &[(String, u32)]) -> Option<Finding> {
@@ -244,10 +221,7 @@ mod tests {
                 "pools": [], "networks": [],
             })
         };
-        let nodes = names.iter().map(node);
-        nodes
-            .map(|node| serde_json::from_value(node).unwrap())
-            .collect()
+        serde_json::from_value(names.iter().map(node).collect()).unwrap()
     }
 
     /// What each node told: its version, and the seconds of its clock. The first one asked at second 30.

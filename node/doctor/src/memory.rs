@@ -16,11 +16,8 @@ pub(crate) fn look(host: &Host) -> Vec<Finding> {
     let mut findings = Vec::new();
     if let Some(meminfo) = host.read("proc/meminfo") {
         findings.extend(memory(&meminfo));
-        findings.extend(huge_pages(
-            &meminfo,
-            &host.read(TRANSPARENT).unwrap_or_default(),
-            HugePageSupport::detect(),
-        ));
+        let setting = host.read(TRANSPARENT).unwrap_or_default();
+        findings.extend(huge_pages(&meminfo, &setting, HugePageSupport::detect()));
     }
     findings.push(match post_copy::check() {
         Ok(()) => Finding::ok("post-copy", "available for migrations to this host"),
@@ -104,38 +101,29 @@ mod tests {
 
     #[test]
     fn huge_pages_are_reserved_or_transparent_or_none() {
-        let state = |huge, transparent| {
-            let found = huge_pages(
-                &meminfo(1, 1, huge),
-                transparent,
-                HugePageSupport::Unavailable,
-            )
-            .unwrap();
-            found.state()
-        };
-        assert_eq!(state(0, "always [advise] never"), State::Note);
-        assert_eq!(state(0, "always advise [never] deny"), State::Note);
-        assert_eq!(state(0, ""), State::Note);
-        assert_eq!(state(8, "[never]"), State::Ok);
-        for support in [HugePageSupport::Immediate, HugePageSupport::Background] {
-            let state = |setting| {
-                huge_pages(&meminfo(1, 1, 0), setting, support)
-                    .unwrap()
-                    .state()
-            };
-            assert_eq!(state("[never] deny"), State::Ok);
-            assert_eq!(state("never [deny]"), State::Note);
+        use HugePageSupport::{Background, Immediate, Unavailable};
+        for (huge, transparent, support, expected) in [
+            (0, "always [advise] never", Unavailable, State::Note),
+            (0, "always advise [never] deny", Unavailable, State::Note),
+            (0, "", Unavailable, State::Note),
+            (8, "[never]", Unavailable, State::Ok),
+            (0, "[never] deny", Immediate, State::Ok),
+            (0, "[never] deny", Background, State::Ok),
+            (0, "never [deny]", Immediate, State::Note),
+            (0, "never [deny]", Background, State::Note),
+        ] {
+            let found = huge_pages(&meminfo(1, 1, huge), transparent, support).unwrap();
+            assert_eq!(found.state(), expected, "{found:?}");
         }
     }
 
     #[test]
     fn a_machine_is_looked_at_by_its_files() {
         let root = tempfile::tempdir().unwrap();
-        assert_eq!(look(&Host::at(root.path())).len(), 1, "nothing is known");
-        std::fs::create_dir(root.path().join("proc")).unwrap();
-        let file = root.path().join("proc/meminfo");
-        std::fs::write(file, meminfo(32_768, 20_000, 8)).unwrap();
-        let found = look(&Host::at(root.path()));
+        let host = Host::at(root.path());
+        assert_eq!(look(&host).len(), 1, "nothing is known");
+        host.write("proc/meminfo", &meminfo(32_768, 20_000, 8));
+        let found = look(&host);
         assert_eq!(found.len(), 3);
         assert_eq!(found[0].state(), State::Ok);
     }

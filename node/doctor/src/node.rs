@@ -240,15 +240,14 @@ mod tests {
             1,
             "its files do not say that the port is taken"
         );
-        fs::create_dir_all(dir.path().join("proc/net")).unwrap();
         let table = format!("sl local\n 1: 0100007F:{port:04X} 00000000:0000 07\n");
-        fs::write(dir.path().join("proc/net/udp"), table).unwrap();
+        host.write("proc/net/udp", &table);
         let codes: Vec<_> = look().iter().filter_map(Finding::code).collect();
         assert_eq!(codes, [74, 1]);
         let answers = Ok(status());
         let found = Setup::of(dir.path()).look(&host, &answers);
         assert!(format!("{found:?}").contains("listening for other nodes on 127.0.0.1"));
-        fs::write(dir.path().join("proc/net/udp"), "sl local\n").unwrap();
+        host.write("proc/net/udp", "sl local\n");
         let found = Setup::of(dir.path()).look(&host, &answers);
         assert_eq!(found.last().unwrap().code(), Some(69));
         let mode = fs::metadata(dir.path()).unwrap().permissions().mode();

@@ -50,8 +50,6 @@ fn is_shared_by_session(host: &Host, groups: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::fs;
-
     use super::*;
     use crate::finding::State;
 
@@ -61,18 +59,13 @@ mod tests {
     fn state(nice: i32, session: &str, groups: &str, unified: &str) -> Option<State> {
         let root = tempfile::tempdir().unwrap();
         let stat = format!("7 (a) b) S 1 7 7 0 -1 4194560 9 0 0 0 3 1 0 0 10 {nice} 5 0");
-        for (path, text) in [
-            ("proc/7/stat", stat.as_str()),
-            ("proc/7/autogroup", session),
-            ("proc/7/cgroup", groups),
-            ("proc/sys/kernel/sched_autogroup_enabled", "1\n"),
-            ("sys/fs/cgroup/cgroup.subtree_control", unified),
-        ] {
-            let path = root.path().join(path);
-            fs::create_dir_all(path.parent().unwrap()).unwrap();
-            fs::write(path, text).unwrap();
-        }
-        look(&Host::at(root.path()), 7).map(|found| found.state())
+        let host = Host::at(root.path());
+        host.write("proc/7/stat", &stat);
+        host.write("proc/7/autogroup", session);
+        host.write("proc/7/cgroup", groups);
+        host.write("proc/sys/kernel/sched_autogroup_enabled", "1\n");
+        host.write("sys/fs/cgroup/cgroup.subtree_control", unified);
+        look(&host, 7).map(|found| found.state())
     }
 
     #[test]

@@ -401,15 +401,11 @@ mod tests {
     fn every_node_has_an_address_that_no_guest_has_and_keeps_it() {
         let range = Range::DEFAULT;
         // The ids of two begin alike.
-        let ids = [3, 3, 200].map(|first| first);
-        let ids: Vec<_> = (1..)
-            .zip(ids)
-            .map(|(last, first)| {
-                let mut id = [first; 16];
-                id[15] = last;
-                NodeId::from_bytes(id)
-            })
-            .collect();
+        let ids = [(3, 1), (3, 2), (200, 3)].map(|(first, last)| {
+            let mut id = [first; 16];
+            id[15] = last;
+            NodeId::from_bytes(id)
+        });
         let alone = nodes(range, ids[..2].iter().copied(), &BTreeSet::new());
         let all = nodes(range, ids.iter().copied(), &BTreeSet::new());
         assert!(alone.iter().all(|(id, address)| all[id] == *address));

@@ -87,19 +87,12 @@ mod tests {
     use godwit_proto::id::NodeId;
 
     use super::*;
-    use crate::addresses::{address, mac};
+    use crate::mesh::forwarding::tests::guest;
 
     #[test]
     fn an_advertisement_is_a_row_of_whole_options() {
-        let mut guest = Placed {
-            mac: mac(5),
-            address: address(Range::DEFAULT, mac(5)).unwrap(),
-            at: Vec::new(),
-            next: None,
-            homes: Vec::new(),
-            is_next_standby: false,
-            left: None,
-        };
+        let mut guest = guest(5, 1, &[]);
+        guest.at.clear();
         let home = NodeId::from_bytes([1; 16]);
         for (forwards, has_way_out, homes, is_router) in [
             (false, false, vec![home], false),

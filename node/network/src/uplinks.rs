@@ -38,12 +38,8 @@ impl Interfaces {
     /// The kernel rejects the request.
     pub fn list() -> io::Result<Self> {
         let messages = request(None, RTM_GETLINK, DUMP, &[0; 16])?;
-        Ok(Self(
-            messages
-                .iter()
-                .filter_map(|message| Interface::parse(message))
-                .collect(),
-        ))
+        let parsed = messages.iter().filter_map(|one| Interface::parse(one));
+        Ok(Self(parsed.collect()))
     }
 
     /// The ports that lead out of the host.
@@ -114,12 +110,8 @@ impl BridgeWatch {
         let is_used = std::mem::take(&mut self.is_lost) || is_used;
         let Some(bridge) = interfaces.0.iter().find(|one| one.name == name) else {
             self.is_lost = is_used;
-            return is_used.then(|| {
-                (
-                    NetworkFault::NoBridge,
-                    format!("bridge {name} does not exist"),
-                )
-            });
+            let cause = format!("bridge {name} does not exist");
+            return is_used.then_some((NetworkFault::NoBridge, cause));
         };
         let uplinks = interfaces.uplinks(bridge);
         if bridge.flags & IFF_UP == 0 && (is_used || !uplinks.is_empty()) {
@@ -158,6 +150,7 @@ impl BridgeWatch {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use NetworkFault::{Mtu, NoBridge, NoCarrier};
 
     /// Bridge `br0` with these ports: name, kind, carrier and MTU.
     fn host(ports: &[(&str, &str, bool, u32)]) -> Interfaces {
@@ -192,47 +185,32 @@ mod tests {
         assert_eq!(fault(&[]), None, "isolated on purpose");
         assert_eq!(fault(&[tap, ("veth12ab", "veth", false, 1500)]), None);
         assert_eq!(fault(&[unplugged, ("eno2", "", true, 9000)]), None);
-        assert_eq!(
-            fault(&[unplugged, tap, ("app", "veth", true, 1500)]),
-            Some(NetworkFault::NoCarrier)
-        );
-        assert_eq!(
-            fault(&[("eth1", "veth", false, 1500), tap]),
-            Some(NetworkFault::NoCarrier)
-        );
-        assert_eq!(
-            fault(&[("bond0", "bond", true, 1400)]),
-            Some(NetworkFault::Mtu)
-        );
+        for (ports, expected) in [
+            (
+                &[unplugged, tap, ("app", "veth", true, 1500)][..],
+                NoCarrier,
+            ),
+            (&[("eth1", "veth", false, 1500), tap], NoCarrier),
+            (&[("bond0", "bond", true, 1400)], Mtu),
+        ] {
+            assert_eq!(fault(ports), Some(expected));
+        }
     }
 
     #[test]
     fn an_uplink_or_a_used_bridge_that_disappears_is_a_fault() {
         let mut watch = BridgeWatch::default();
-        assert_eq!(
-            watch.check(&host(&[("eno1", "", true, 1500)]), "br0", false),
-            None
-        );
-        let (fault, cause) = watch.check(&host(&[]), "br0", false).unwrap();
-        assert!(
-            fault == NetworkFault::NoCarrier && cause.contains("eno1"),
-            "{cause}"
-        );
-        assert_eq!(watch.check(&host(&[]), "br1", false), None);
-        assert_eq!(
-            watch.check(&host(&[]), "br1", true).unwrap().0,
-            NetworkFault::NoBridge
-        );
+        let mut check = |ports: &[_], name, is_used| watch.check(&host(ports), name, is_used);
+        assert_eq!(check(&[("eno1", "", true, 1500)], "br0", false), None);
+        let (fault, cause) = check(&[], "br0", false).unwrap();
+        assert!(fault == NoCarrier && cause.contains("eno1"), "{cause}");
+        assert_eq!(check(&[], "br1", false), None);
+        assert_eq!(check(&[], "br1", true).unwrap().0, NoBridge);
     }
 
     #[test]
     fn the_kernel_lists_the_loopback_interface() {
-        let interfaces = Interfaces::list().unwrap();
-        assert!(
-            interfaces
-                .0
-                .iter()
-                .any(|one| one.name == "lo" && one.mtu >= 1500)
-        );
+        let Interfaces(all) = Interfaces::list().unwrap();
+        assert!(all.iter().any(|one| one.name == "lo" && one.mtu >= 1500));
     }
 }

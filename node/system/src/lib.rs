@@ -19,6 +19,7 @@ pub mod random;
 pub mod shell;
 pub mod signals;
 pub mod socket;
+pub mod udp;
 pub mod unix_path;
 pub mod version;
 pub mod wait;

@@ -39,10 +39,8 @@ async fn a_query_sees_all_earlier_audit_records_across_files() {
     let log = AuditLog::with_segment_size(&path, "a", 400).unwrap();
     assert!(times(&log, "{}").await.is_empty());
     for millis in 1..=12 {
-        log.append(record(
-            millis,
-            if millis == 11 { Denied } else { Succeeded },
-        ));
+        let outcome = if millis == 11 { Denied } else { Succeeded };
+        log.append(record(millis, outcome));
     }
     assert_eq!(times(&log, "{}").await, Vec::from_iter(1..=12));
     assert_eq!(times(&log, r#"{"limit": 5}"#).await, [8, 9, 10, 11, 12]);

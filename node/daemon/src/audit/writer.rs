@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -13,6 +13,7 @@ use godwit_proto::api::AuditRecord;
 
 use super::segments::Segments;
 use super::{Series, TIMEOUT};
+use crate::threads::locked;
 
 /// The most records of each series that wait for the disk.
 const MAX_QUEUED: usize = 4096;
@@ -94,7 +95,7 @@ impl Counters {
     /// Counts lost records, and logs the cause unless a warning was logged recently.
     fn fail(&self, records: u64, cause: &dyn Display) {
         let lost = self.lost.fetch_add(records, Ordering::Relaxed) + records;
-        let mut warned = self.warned.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut warned = locked(&self.warned);
         if warned.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
             *warned = Some(Instant::now());
             drop(warned);

@@ -1,7 +1,7 @@
 //! The cluster's log, as the other parts of a node use it: commits through the leader, reads of the latest state, and
 //! heartbeats.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use godwit_control_plane::feature_level::requirement;
@@ -25,6 +25,7 @@ use crate::consensus::log_fetch::Following;
 use crate::host::clock::{boot_time, now_millis};
 use crate::membership::status::Membership;
 use crate::rpc::peer::{peer, wrong_answer};
+use crate::threads::locked;
 use godwit_system::random;
 
 /// How long a write or a read may take to find a leader.
@@ -78,7 +79,7 @@ impl ClusterLog {
 
     /// Whether the leader has a majority, as far as this node knows without asking.
     pub(crate) fn sees_majority(&self) -> bool {
-        let until = *self.majority.lock().unwrap_or_else(PoisonError::into_inner);
+        let until = *locked(&self.majority);
         until.is_some_and(|until| Instant::now() < until)
     }
 
@@ -105,14 +106,14 @@ impl ClusterLog {
 
     /// Taken after the state's lock, never before it.
     fn contact(&self) -> MutexGuard<'_, Contact> {
-        self.contact.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.contact)
     }
 
     /// Records that a leader with a majority has renewed this node's lease, and will do so again after `renewal`.
     fn has_majority(&self, renewal: Duration) {
         self.leadership.lease_renewed();
         let until = Instant::now() + 2 * renewal + HEARTBEAT_TIME;
-        *self.majority.lock().unwrap_or_else(PoisonError::into_inner) = Some(until);
+        *locked(&self.majority) = Some(until);
     }
 
     /// Commits `command` through the leader, on whichever node that is. The roles of `identity` must allow it.

@@ -1,7 +1,7 @@
 //! The leader's side of the feature level: it asks the members what they support, raises the level, and keeps out commands
 //! and nodes that would leave a member unable to read the log. [`godwit_control_plane::feature_level`] has the rules.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use godwit_control_plane::feature_level::{
@@ -20,6 +20,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::rpc::peer::{ask_for_document, peer_of};
+use crate::threads::locked;
 
 /// How often the leader asks the members while the level could rise.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -116,7 +117,7 @@ impl LevelGate {
             if needed.level <= state.feature_level() {
                 return Ok(());
             }
-            let reports = self.reports();
+            let reports = locked(&self.reports);
             let reports = reports.as_ref().ok_or_else(|| {
                 let text = "the leader has not determined the feature levels of the nodes yet";
                 CodedError::new(ErrorCode::Busy, text).with_fix("try again")
@@ -160,7 +161,7 @@ impl LevelGate {
                 }
             } else {
                 // They would be outdated by the time that this node leads again.
-                *self.reports() = None;
+                *locked(&self.reports) = None;
             }
             let members = self.replica.with_state(|state| state.nodes().len());
             tokio::time::sleep(POLL_INTERVAL + POLL_INTERVAL_PER_NODE * members as u32).await;
@@ -217,7 +218,9 @@ impl LevelGate {
             }
         }
         self.replica.with_state(|state| {
-            self.reports().get_or_insert_default().update(state, &fresh);
+            locked(&self.reports)
+                .get_or_insert_default()
+                .update(state, &fresh);
         });
         fresh
     }
@@ -225,10 +228,6 @@ impl LevelGate {
     async fn settle(&self) -> Result<(), CodedError> {
         let settled = self.replica.settle().await;
         settled.map_err(|error| CodedError::from_error(ErrorCode::NoQuorum, &error))
-    }
-
-    fn reports(&self) -> MutexGuard<'_, Option<Reports>> {
-        self.reports.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -45,11 +45,8 @@ impl RoomCheck {
             return Ok(None);
         }
         let busy = || {
-            CodedError::new(
-                ErrorCode::Busy,
-                "too many changes are waiting for a failover capacity (N+1) check",
-            )
-            .with_fix("try again")
+            let text = "too many changes are waiting for a failover capacity (N+1) check";
+            CodedError::new(ErrorCode::Busy, text).with_fix("try again")
         };
         let turn = timeout(LONGEST_WAIT, self.turn.lock());
         let turn = turn.await.map_err(|_| busy())?;

@@ -1,7 +1,7 @@
 //! Measures the round trips between the members of the Raft group, and adapts Raft's timing to the longest.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -10,6 +10,7 @@ use godwit_proto::id::NodeId;
 use godwit_raft::{FAST_ROUND_TRIP, Replica, adapt_to_round_trip};
 
 use crate::rpc::peer::peer;
+use crate::threads::locked;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The shortest of this many samples counts, so that a host's brief stall is not taken for a slow link.
@@ -22,7 +23,7 @@ pub(crate) struct RoundTrips(Mutex<BTreeMap<NodeId, VecDeque<Duration>>>);
 impl RoundTrips {
     /// The members whose round trip slows Raft down.
     pub(crate) fn slow_links(&self) -> Vec<(NodeId, Duration)> {
-        let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let all = locked(&self.0);
         let shortest = all
             .iter()
             .filter_map(|(node, samples)| Some((*node, *samples.iter().min()?)));
@@ -33,7 +34,7 @@ impl RoundTrips {
 
     /// Adds a sample for each member that was reached, and forgets the others.
     fn record(&self, samples: BTreeMap<NodeId, Duration>) {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = locked(&self.0);
         all.retain(|node, _| samples.contains_key(node));
         for (node, sample) in samples {
             let latest = all.entry(node).or_default();

@@ -7,7 +7,7 @@ use std::time::Duration;
 use godwit_control_plane::state::State;
 use godwit_control_plane::volumes::BackupPoint;
 use godwit_proto::cluster::{
-    BackupCommand, Command, GuestCommand, Job, JobPhase, Owner, RunIntent, Task, Tracking,
+    BackupCommand, Command, Guest, GuestCommand, Job, JobPhase, Owner, RunIntent, Task, Tracking,
     VmSnapshot,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
@@ -30,13 +30,8 @@ const BACKUP_STALL_TIMEOUT: Duration = Duration::from_mins(10);
 const STALL_TIMEOUT: Duration = Duration::from_mins(60);
 
 pub(super) fn interrupted() -> JobError {
-    JobError::transient(
-        CodedError::new(
-            ErrorCode::WrongState,
-            "the VM was started, stopped, changed or migrated meanwhile",
-        )
-        .with_fix("try again"),
-    )
+    let text = "the VM was started, stopped, changed or migrated meanwhile";
+    JobError::transient(CodedError::new(ErrorCode::WrongState, text).with_fix("try again"))
 }
 
 pub(super) fn tracking_of(state: &State, guest: Option<GuestId>) -> Option<&Tracking> {
@@ -244,14 +239,11 @@ impl Jobs {
             Task::Rollback { guest, .. } => {
                 self.log.linearize().await?;
                 if self.log.with_state(State::has_level_4) {
-                    self.commit_replicated(
-                        job,
-                        BackupCommand::StopForRollback {
-                            job: job.id,
-                            attempt: job.attempt,
-                        },
-                    )
-                    .await?;
+                    let stop = BackupCommand::StopForRollback {
+                        job: job.id,
+                        attempt: job.attempt,
+                    };
+                    self.commit_replicated(job, stop).await?;
                     self.vm_requests.end(*guest).await?;
                     self.await_off(*guest).await;
                 } else {
@@ -291,15 +283,9 @@ impl Jobs {
             if !state.is_source_intact(job) {
                 return Err(interrupted());
             }
-            let tracking = tracking_of(state, job.task.guest());
-            let point = || {
-                Some(BackupPoint::new(
-                    tracking?,
-                    job.source.as_deref()?,
-                    capture?,
-                ))
-            };
-            Ok(point())
+            let base = tracking_of(state, job.task.guest()).zip(job.source.as_deref());
+            let point = |((tracking, source), capture)| BackupPoint::new(tracking, source, capture);
+            Ok(base.zip(capture).map(point))
         })
     }
 
@@ -311,11 +297,8 @@ impl Jobs {
     }
 
     async fn await_off(&self, guest: GuestId) {
-        let is_off = |state: &State| {
-            state
-                .guest(guest)
-                .is_none_or(|guest| guest.ownership.owner == Owner::Nobody)
-        };
+        let is_unowned = |vm: &Guest| vm.ownership.owner == Owner::Nobody;
+        let is_off = |state: &State| state.guest(guest).is_none_or(is_unowned);
         self.log.learn(STOP_TIMEOUT, is_off).await;
     }
 
@@ -333,17 +316,13 @@ impl Jobs {
                     .with_fix("try again once the VM has failed over"),
             );
         }
-        if self.log.with_state(|state| {
-            state
-                .guest(guest)
-                .is_some_and(|guest| guest.intent == RunIntent::Running)
-        }) {
-            self.log
-                .propose_as_node(Command::Guest(GuestCommand::Stop {
-                    guest,
-                    expected: None,
-                }))
-                .await?;
+        let intent = |state: &State| Some(state.guest(guest)?.intent);
+        if self.log.with_state(intent) == Some(RunIntent::Running) {
+            let stop = GuestCommand::Stop {
+                guest,
+                expected: None,
+            };
+            self.log.propose_as_node(Command::Guest(stop)).await?;
             self.log.linearize().await?;
         }
         self.vm_requests.end(guest).await

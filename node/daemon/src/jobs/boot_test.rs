@@ -68,11 +68,8 @@ async fn watch<F: Future<Output = bool>>(
             }
             probed = Instant::now();
         }
-        output.drain(
-            ..output
-                .len()
-                .saturating_sub(KEPT_OUTPUT_BYTES + expected.len()),
-        );
+        let kept = KEPT_OUTPUT_BYTES + expected.len();
+        output.drain(..output.len().saturating_sub(kept));
         match timeout(PROBE_INTERVAL, console.read_buf(output)).await {
             Ok(Ok(1..)) => {}
             Ok(_) => return Ok(None),
@@ -91,13 +88,11 @@ impl Jobs {
         sizes: Vec<u64>,
     ) -> Result<String, CodedError> {
         let step = format!("booting as VM {}", test.new.name);
-        self.active().insert(
-            job.id,
-            JobProgress {
-                step,
-                ..JobProgress::default()
-            },
-        );
+        let progress = JobProgress {
+            step,
+            ..JobProgress::default()
+        };
+        self.active().insert(job.id, progress);
         self.commit(BackupCommand::CreateTestVm {
             job: job.id,
             attempt: job.attempt,
@@ -119,27 +114,18 @@ impl Jobs {
         if let Err(error) = self.power_off(test.new.id).await {
             tracing::warn!(%error, vm = test.new.name, "cannot stop the VM of a boot test; the leader will");
         }
-        let late = || {
-            CodedError::new(
-                ErrorCode::TimedOut,
-                format!(
-                    "the console did not show {:?} within {} s",
-                    test.expect, test.timeout_seconds
-                ),
-            )
-        };
-        let sign = came_up
-            .unwrap_or_else(|_| Err(late()))
-            .map_err(|mut error| {
-                error
-                    .causes
-                    .push(format!("its last line is {:?}", last_line(&output)));
-                error.fix.get_or_insert_with(|| {
-                    "restore the backup without NICs under another name, and watch its console"
-                        .into()
-                });
-                error
-            })?;
+        let sign = came_up.unwrap_or_else(|_| {
+            let (expect, seconds) = (&test.expect, test.timeout_seconds);
+            let text = format!("the console did not show {expect:?} within {seconds} s");
+            Err(CodedError::new(ErrorCode::TimedOut, text))
+        });
+        let sign = sign.map_err(|mut error| {
+            let line = last_line(&output);
+            error.causes.push(format!("its last line is {line:?}"));
+            let fix = "restore the backup without NICs under another name, and watch its console";
+            error.fix.get_or_insert_with(|| fix.into());
+            error
+        })?;
         Ok(format!("came up in {seconds:.1} s: {sign}"))
     }
 

@@ -31,7 +31,7 @@ mod worker_process;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use godwit_control_plane::state::{JobPlace, State};
@@ -50,6 +50,7 @@ use self::changes::ChangeRecords;
 use self::protocol::JobError;
 use crate::consensus::cluster_log::ClusterLog;
 use crate::rpc::vm_requests::VmRequests;
+use crate::threads::locked;
 use crate::vms::processes::Guests;
 
 /// The pause after a proposal has failed.
@@ -99,10 +100,8 @@ impl Jobs {
                     match attempt {
                         None => jobs.attempt(id).await,
                         Some(attempt) => {
-                            let error = CodedError::new(
-                                ErrorCode::NodeNotReady,
-                                "the daemon that ran the job was restarted",
-                            );
+                            let text = "the daemon that ran the job was restarted";
+                            let error = CodedError::new(ErrorCode::NodeNotReady, text);
                             jobs.fail(id, attempt, JobError::transient(error)).await;
                         }
                     }
@@ -184,7 +183,7 @@ impl Jobs {
     }
 
     fn active(&self) -> MutexGuard<'_, BTreeMap<JobId, JobProgress>> {
-        self.active.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.active)
     }
 }
 

@@ -30,11 +30,8 @@ pub(super) struct Workspace {
 }
 
 pub(super) fn vanished() -> CodedError {
-    CodedError::new(
-        ErrorCode::NotFound,
-        "the VM, snapshot or volume has changed meanwhile",
-    )
-    .with_fix("try again")
+    let text = "the VM, snapshot or volume has changed meanwhile";
+    CodedError::new(ErrorCode::NotFound, text).with_fix("try again")
 }
 
 fn check_room(pool: &str, room: &PoolRoom, needed: u64) -> Result<(), CodedError> {
@@ -60,10 +57,8 @@ impl Jobs {
         let outputs = self.outputs(job, workspace).await?;
         let parse = |backup: &str| {
             backup.parse().map_err(|why| {
-                CodedError::new(
-                    ErrorCode::RequestInvalid,
-                    format!("invalid backup ID: {why}"),
-                )
+                let text = format!("invalid backup ID: {why}");
+                CodedError::new(ErrorCode::RequestInvalid, text)
             })
         };
         Ok(match &job.task {
@@ -128,12 +123,8 @@ impl Jobs {
             }
             Task::Restore { .. } | Task::BootTest(_) => {
                 let restored = job.task.restoration().ok_or_else(vanished)?;
-                let files = restored
-                    .new
-                    .template
-                    .volumes
-                    .iter()
-                    .map(|disk| godwit_api::disk_file_name(&disk.id));
+                let disks = restored.new.template.volumes.iter();
+                let files = disks.map(|disk| godwit_api::disk_file_name(&disk.id));
                 Order::Restore(
                     self.access(restored.target).await?,
                     parse(restored.backup)?,
@@ -142,11 +133,8 @@ impl Jobs {
             }
             Task::Template { disk, .. } => {
                 let disks = self.disks_of(job, workspace).await?;
-                let index = disks
-                    .files
-                    .iter()
-                    .position(|(id, _)| id == disk)
-                    .ok_or_else(vanished)?;
+                let index = disks.files.iter().position(|(id, _)| id == disk);
+                let index = index.ok_or_else(vanished)?;
                 let image = ImageId::from_bytes(*job.id.as_bytes());
                 let (partial, file) = block_in_place(|| self.storage.create_image_for_job(image))?;
                 workspace.image = Some(partial);
@@ -257,14 +245,9 @@ impl Jobs {
             .log
             .with_state(|state| state.object::<VmSnapshot>(job.task.snapshot()?).cloned())
             .ok_or_else(vanished)?;
-        let disks = snapshot
-            .template
-            .volumes
-            .into_iter()
-            .map(|disk| (disk.id, disk.volume));
-        Ok(self
-            .disks(disks.collect(), JobAccess::Read, workspace)
-            .await?)
+        let disks = snapshot.template.volumes.into_iter();
+        let disks = disks.map(|disk| (disk.id, disk.volume)).collect();
+        Ok(self.disks(disks, JobAccess::Read, workspace).await?)
     }
 
     /// A copy gets the length of the file, which a resize that the quota has rejected may have enlarged.
@@ -285,12 +268,8 @@ impl Jobs {
         source: &JobSource,
         workspace: &mut Workspace,
     ) -> Result<Disks, JobError> {
-        let volumes = source
-            .template
-            .volumes
-            .iter()
-            .map(|disk| (disk.id.clone(), disk.volume))
-            .collect();
+        let volumes = source.template.volumes.iter();
+        let volumes = volumes.map(|disk| (disk.id.clone(), disk.volume)).collect();
         if !source.is_running {
             return Ok(self.disks(volumes, JobAccess::Read, workspace).await?);
         }
@@ -334,11 +313,8 @@ impl Jobs {
             };
             Some((state.pool(pool)?.clone(), volume.clone()))
         });
-        let ((pool, volume), storage, dir) = (
-            found.ok_or_else(vanished)?,
-            self.storage.clone(),
-            workspace.dir.path().to_owned(),
-        );
+        let (pool, volume) = found.ok_or_else(vanished)?;
+        let (storage, dir) = (self.storage.clone(), workspace.dir.path().to_owned());
         let (file, attachment) = if pool.rbd.is_some() && matches!(access, JobAccess::Create(_)) {
             self.create_rbd_output(pool, id, move |storage, pool| {
                 storage.volume_file(pool, &volume, access, &dir)
@@ -355,10 +331,8 @@ impl Jobs {
         let create =
             |dir: &Path| std::fs::create_dir_all(dir).and_then(|()| tempfile::tempdir_in(dir));
         let dir = create(&self.dir).map_err(|error| {
-            CodedError::new(
-                ErrorCode::Disk,
-                format!("cannot use {}: {error}", self.dir.display()),
-            )
+            let text = format!("cannot use {}: {error}", self.dir.display());
+            CodedError::new(ErrorCode::Disk, text)
         })?;
         Ok(Workspace {
             dir,

@@ -88,10 +88,8 @@ impl Worker {
             Some(Report::Failed(error)) => Err(error),
             Some(report) => Ok(report),
             None => {
-                let error = CodedError::new(
-                    ErrorCode::Other,
-                    "the worker process has exited unexpectedly",
-                );
+                let text = "the worker process has exited unexpectedly";
+                let error = CodedError::new(ErrorCode::Other, text);
                 Err(JobError::transient(
                     error.with_fix("check the node's log and its free memory"),
                 ))
@@ -135,11 +133,8 @@ impl Drop for Worker {
 impl Jobs {
     pub(super) fn permit(&self) -> Result<tokio::sync::OwnedSemaphorePermit, CodedError> {
         self.requests.clone().try_acquire_owned().map_err(|_| {
-            CodedError::new(
-                ErrorCode::Busy,
-                "this node is serving too many backup listings and exports",
-            )
-            .with_fix("try again later")
+            let text = "this node is serving too many backup listings and exports";
+            CodedError::new(ErrorCode::Busy, text).with_fix("try again later")
         })
     }
 

@@ -20,7 +20,7 @@ use crate::consensus::leader;
 use crate::host::clock::now_millis;
 use crate::membership::ca_key::CaKey;
 use crate::membership::report::Reporter;
-use godwit_peers::identity::{Credentials, IdentityError, IssuedTokens};
+use godwit_peers::identity::{IdentityError, IssuedTokens};
 
 /// The most nodes that a joining machine is told of, besides the one that it asked.
 const MAX_PEERS: usize = 15;
@@ -31,36 +31,17 @@ const TOKEN_LIFETIME: Duration = Duration::from_hours(1);
 
 /// Lets machines in.
 pub(crate) struct Admission {
-    me: NodeId,
-    config: Arc<NodeConfig>,
+    pub(crate) me: NodeId,
+    pub(crate) config: Arc<NodeConfig>,
     /// The certificate of CA 0, which identifies the cluster.
-    certificate: Vec<u8>,
-    key: Arc<CaKey>,
-    tokens: IssuedTokens,
-    log: Arc<ClusterLog>,
-    reporter: Arc<Reporter>,
+    pub(crate) certificate: Vec<u8>,
+    pub(crate) key: Arc<CaKey>,
+    pub(crate) tokens: IssuedTokens,
+    pub(crate) log: Arc<ClusterLog>,
+    pub(crate) reporter: Arc<Reporter>,
 }
 
 impl Admission {
-    pub(crate) fn new(
-        credentials: &Credentials,
-        config: Arc<NodeConfig>,
-        key: Arc<CaKey>,
-        tokens: IssuedTokens,
-        log: Arc<ClusterLog>,
-        reporter: Arc<Reporter>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            me: credentials.node,
-            config,
-            certificate: credentials.authority.clone(),
-            key,
-            tokens,
-            log,
-            reporter,
-        })
-    }
-
     /// Issues a token as `godwit cluster token` does. Blocks while it writes the token's file.
     pub(crate) fn issue_token(
         &self,
@@ -180,11 +161,9 @@ impl Admission {
         };
         let command = |state: &State| state.admission(self.me, machine);
         let command = self.log.with_state(command).ok_or_else(|| {
-            CodedError::new(
-                ErrorCode::NodeNotReady,
-                "this node is not a member of its cluster yet",
-            )
-            .with_fix("try to join again in a moment; the token is still valid")
+            let text = "this node is not a member of its cluster yet";
+            CodedError::new(ErrorCode::NodeNotReady, text)
+                .with_fix("try to join again in a moment; the token is still valid")
         })?;
         let actor = format!("node {}", self.config.name);
         let noted = self.log.propose(command, actor, None, None).await;
@@ -213,7 +192,9 @@ impl Admission {
     pub(crate) async fn remove_overdue(&self, now: Timestamp) {
         for node in self.log.with_state(|state| state.overdue(now)) {
             let removal = self.log.with_state(|state| state.removal(node, false));
-            match self.log.commit_here(leader::entry(removal)).await {
+            let mut removal = leader::entry(removal);
+            removal.header.now = now;
+            match self.log.commit_here(removal).await {
                 PeerResponse::Proposed(_) => {
                     tracing::info!(%node, "removed an admitted host that did not join in time");
                 }

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use godwit_proto::codes::CodedError;
@@ -18,6 +18,7 @@ use tokio::time::Instant;
 
 use crate::host::poll::next_poll;
 use crate::rpc::peer::{peer, wrong_answer};
+use crate::threads::locked;
 use godwit_peers::identity::{
     Authority, Credentials, IdentityError, forget_authority_keys, sha256,
 };
@@ -79,10 +80,6 @@ impl CaKey {
         })
     }
 
-    fn held(&self) -> MutexGuard<'_, Held> {
-        self.held.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The CA that issues node certificates, if its key is on this node.
     pub(crate) fn authority(&self) -> Option<Arc<Authority>> {
         let ca = self.replica.with_state(|state| state.settings().ca.clone());
@@ -91,7 +88,7 @@ impl CaKey {
 
     /// The CA with this certificate, if its key is on this node.
     pub(crate) fn key_of(&self, certificate: &[u8]) -> Option<Arc<Authority>> {
-        let held = self.held();
+        let held = locked(&self.held);
         held.keys
             .iter()
             .find(|ca| ca.certificate() == certificate)
@@ -103,7 +100,7 @@ impl CaKey {
     /// # Errors
     /// A key cannot be read or deleted.
     pub(crate) fn trust(&self, trusted: &[Vec<u8>]) -> Result<(), IdentityError> {
-        let mut held = self.held();
+        let mut held = locked(&self.held);
         forget_authority_keys(&self.dir, &self.first, trusted)?;
         let mut keys = Vec::new();
         for ca in trusted {
@@ -119,7 +116,7 @@ impl CaKey {
     /// # Errors
     /// The key is not that of a trusted CA, or cannot be written.
     pub(crate) fn take(&self, key: &[u8]) -> Result<(), IdentityError> {
-        let mut held = self.held();
+        let mut held = locked(&self.held);
         let sent = held
             .trusted
             .iter()
@@ -139,14 +136,14 @@ impl CaKey {
 
     /// The keys of this node that `node` is not known to have.
     fn lacking(&self, node: NodeId) -> Vec<Arc<Authority>> {
-        let mut keys = self.held().keys.clone();
-        let holders = self.holders.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut keys = locked(&self.held).keys.clone();
+        let holders = locked(&self.holders);
         keys.retain(|ca| !holders.contains(&(node, sha256(ca.certificate()))));
         keys
     }
 
     fn has_it(&self, node: NodeId, ca: &Authority) {
-        let mut holders = self.holders.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut holders = locked(&self.holders);
         holders.insert((node, sha256(ca.certificate())));
     }
 
@@ -155,7 +152,7 @@ impl CaKey {
     /// # Errors
     /// The error of the last voter that did not take the key.
     async fn give(&self) -> Result<(), CodedError> {
-        if self.held().keys.is_empty() {
+        if locked(&self.held).keys.is_empty() {
             return Ok(());
         }
         let mut failed = Ok(());
@@ -185,7 +182,7 @@ impl CaKey {
 
     /// Waits until another voter has the key, for at most `within`, and deletes the key here.
     pub(crate) async fn hand_on(&self, within: Duration) {
-        if self.held().keys.is_empty() {
+        if locked(&self.held).keys.is_empty() {
             return;
         }
         let deadline = Instant::now() + within;

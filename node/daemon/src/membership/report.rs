@@ -1,6 +1,6 @@
 //! Reports to the cluster where this node is and what it has. The first report makes the node a member.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use godwit_control_plane::state::State;
@@ -19,7 +19,7 @@ use crate::host::resources;
 use crate::membership::status::Membership;
 use crate::network::nat_activation::NatActivation;
 use crate::storage::pools::Pools;
-use crate::threads::run_blocking;
+use crate::threads::{locked, run_blocking};
 use crate::vms::processes::net;
 
 /// How often the node's address and resources are checked for changes.
@@ -273,7 +273,7 @@ impl ErrorLog {
 
     /// Logs a reason, and repeats the same one only after [`TELL_AGAIN`]. Returns whether it was logged.
     fn tell(&self, error: &CodedError) -> bool {
-        let mut told = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut told = locked(&self.0);
         let is_old = |(old, at): &(CodedError, Instant)| old == error && at.elapsed() < TELL_AGAIN;
         if told.as_ref().is_some_and(is_old) {
             return false;

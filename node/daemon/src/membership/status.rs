@@ -1,13 +1,14 @@
 //! Whether this node is a member of its cluster, and why not.
 
 use std::path::PathBuf;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use godwit_proto::api::Standing as Shown;
 use godwit_proto::codes::{CodedError, ErrorCode};
 
 use crate::membership::record::MembershipRecord;
+use crate::threads::locked;
 
 /// How often a reason that persists is logged again.
 const TELL_AGAIN: Duration = Duration::from_secs(600);
@@ -56,22 +57,22 @@ impl Membership {
 
     /// The record on disk.
     pub(crate) fn recorded(&self) -> MembershipRecord {
-        self.known().record
+        locked(&self.known).record
     }
 
     /// Whether the cluster has removed this node, as far as this node knows.
     pub(crate) fn was_removed(&self) -> bool {
-        self.known().was_removed
+        locked(&self.known).was_removed
     }
 
     /// Notes that the cluster has removed this node.
     pub(crate) fn note_removal(&self) {
-        self.known().was_removed = true;
+        locked(&self.known).was_removed = true;
     }
 
     /// Notes that a leader considers this node a member. Returns the record on disk.
     pub(crate) fn confirm(&self) -> MembershipRecord {
-        let mut known = self.known();
+        let mut known = locked(&self.known);
         known.was_removed = false;
         if known.told.take().is_some() {
             tracing::info!("this node is a cluster member");
@@ -81,22 +82,18 @@ impl Membership {
 
     /// Notes why the node cannot leave yet, if something prevents that.
     pub(crate) fn hold_up(&self, why: Option<String>) {
-        self.known().held_up = why;
+        locked(&self.known).held_up = why;
     }
 
     /// Why the node cannot leave yet, or is no member.
     pub(crate) fn held_up(&self) -> Option<String> {
-        let held_up = self.known().held_up.clone();
+        let held_up = locked(&self.known).held_up.clone();
         held_up.or_else(|| Some(self.why_no_member()?.to_string()))
-    }
-
-    fn known(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The membership as the API reports it.
     pub(crate) fn shown(&self) -> Shown {
-        let known = self.known();
+        let known = locked(&self.known);
         match known.record {
             MembershipRecord::Invited | MembershipRecord::Member if known.was_removed => {
                 Shown::Removed
@@ -110,7 +107,7 @@ impl Membership {
 
     /// Why the node is no member, if that is known.
     fn why_no_member(&self) -> Option<CodedError> {
-        let known = self.known();
+        let known = locked(&self.known);
         known.told.as_ref().map(|(why, _)| why.clone())
     }
 
@@ -133,7 +130,7 @@ impl Membership {
     /// # Errors
     /// The file cannot be written. The record is unchanged.
     pub(crate) fn record(&self, record: MembershipRecord) -> Result<(), CodedError> {
-        let mut known = self.known();
+        let mut known = locked(&self.known);
         if known.record != record {
             record.store(&self.path)?;
             known.record = record;
@@ -144,7 +141,7 @@ impl Membership {
 
     /// Logs why this node is not a member, and repeats the same reason only after [`TELL_AGAIN`].
     pub(crate) fn tell(&self, error: &CodedError) {
-        let mut known = self.known();
+        let mut known = locked(&self.known);
         let is_old = known
             .told
             .as_ref()

@@ -8,6 +8,7 @@ use godwit_control_plane::state::State;
 use godwit_proto::id::GuestId;
 
 use super::nat::addresses;
+use crate::threads::locked;
 
 /// The VM of each MAC address on the NAT network.
 pub(crate) type Owners = BTreeMap<[u8; 6], GuestId>;
@@ -31,13 +32,13 @@ pub(crate) struct AppliedOwners {
 
 impl AppliedOwners {
     pub(crate) fn set(&self, owners: Owners) {
-        *self.owners.lock().unwrap_or_else(PoisonError::into_inner) = Some(owners);
+        *locked(&self.owners) = Some(owners);
         self.changed.notify_all();
     }
 
     /// Returns whether `guest` may use `mac`. Nothing is forwarded for an address without an owner.
     pub(super) fn wait(&self, guest: GuestId, mac: [u8; 6], limit: Duration) -> bool {
-        let owners = self.owners.lock().unwrap_or_else(PoisonError::into_inner);
+        let owners = locked(&self.owners);
         let waited = self.changed.wait_timeout_while(owners, limit, |owners| {
             owners
                 .as_ref()

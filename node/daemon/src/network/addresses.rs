@@ -1,13 +1,14 @@
 //! Follows the addresses behind the names of nodes: this node's own, at which its processes listen, and those of the others.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
 use godwit_control_plane::state::State;
 use godwit_peers::peers::Resolver;
 use godwit_raft::Replica;
+use godwit_system::udp::source_toward;
 use tokio::time::Instant;
 
 use crate::config::NodeConfig;
@@ -102,21 +103,6 @@ fn choose(
     reachable.or_else(routed).or(own.first().copied())
 }
 
-/// Connecting a UDP socket sends nothing.
-pub(super) fn source_toward(peer: SocketAddr) -> Option<IpAddr> {
-    let socket = UdpSocket::bind(unspecified_like(peer)).ok()?;
-    socket.connect(peer).ok()?;
-    Some(socket.local_addr().ok()?.ip())
-}
-
-/// Any address and port in the family of `address`.
-pub(crate) fn unspecified_like(address: SocketAddr) -> SocketAddr {
-    match address {
-        SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
-        SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -138,15 +124,9 @@ mod tests {
     #[test]
     fn a_name_that_is_on_loopback_here_stands_for_the_address_toward_the_other_nodes() {
         let at = |host: &str| SocketAddr::new(host.parse().unwrap(), 7400);
-        let route = |peer: SocketAddr| {
-            Some(
-                at(if peer.ip().is_loopback() {
-                    "127.0.0.1"
-                } else {
-                    "192.0.2.1"
-                })
-                .ip(),
-            )
+        let route = |peer: SocketAddr| match peer.ip().is_loopback() {
+            true => Some(at("127.0.0.1").ip()),
+            false => Some(at("192.0.2.1").ip()),
         };
         for (resolved, other, expected) in [
             (Some("127.0.1.1"), Some("192.0.2.2"), Some("192.0.2.1")),
@@ -155,11 +135,8 @@ mod tests {
             (Some("127.0.0.2"), Some("127.0.0.3"), Some("127.0.0.2")),
             (Some("203.0.113.9"), Some("192.0.2.2"), None),
         ] {
-            let found = choose(
-                &Vec::from_iter(resolved.map(at)),
-                other.map(at).into_iter(),
-                route,
-            );
+            let own = Vec::from_iter(resolved.map(at));
+            let found = choose(&own, other.map(at).into_iter(), route);
             assert_eq!(found, expected.map(|host| at(host).ip()), "{resolved:?}");
         }
     }

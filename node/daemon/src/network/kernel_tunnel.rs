@@ -103,10 +103,7 @@ impl KernelTunnel {
             // A restarted daemon replays old settings, and none of those may turn encryption off.
             let is_current = *filters.borrow_and_update() != Revision::default();
             if wanted == Ok(NatTunnel::Vxlan) && !is_current {
-                self.report(vec![by_forwarder(
-                    Vec::new(),
-                    "waiting for the cluster's current settings".into(),
-                )]);
+                self.report_unused("waiting for the cluster's current settings".into());
                 if let Ok(Err(_)) = timeout(PROBE_EVERY, filters.changed()).await {
                     return;
                 }
@@ -126,7 +123,7 @@ impl KernelTunnel {
                     let was_open = self.open.send_replace(None).is_some();
                     if let Err(reason) = served {
                         remove().await;
-                        self.report(vec![by_forwarder(Vec::new(), reason)]);
+                        self.report_unused(reason);
                         failure = (!was_open).then(|| (kind, Instant::now()));
                     }
                 }
@@ -172,16 +169,13 @@ impl KernelTunnel {
     /// Opens a tunnel, and keeps it up to date while it is wanted and intact.
     async fn serve(&self, kind: NatTunnel, placement: &Placement) -> Result<(), String> {
         let (me, identity, places) = (self.me, self.identity.clone(), placement.borrow().clone());
-        let tunnel = Arc::new(
-            blocking(move || {
-                let secret = secret(&identity).map_err(|error| {
-                    format!("cannot keep a key in {}: {error}", identity.display())
-                })?;
-                Tunnel::open(me, PORT, &secret, kind == NatTunnel::Wireguard, &places)
-                    .map_err(|error| error.to_string())
-            })
-            .await?,
-        );
+        let opened = blocking(move || {
+            let secret = secret(&identity)
+                .map_err(|error| format!("cannot keep a key in {}: {error}", identity.display()))?;
+            Tunnel::open(me, PORT, &secret, kind == NatTunnel::Wireguard, &places)
+                .map_err(|error| error.to_string())
+        });
+        let tunnel = Arc::new(opened.await?);
         self.open.send_replace(Some(tunnel.clone()));
         tokio::select! {
             ended = follow(&tunnel, placement.clone()) => ended,
@@ -201,7 +195,7 @@ impl KernelTunnel {
             if self.wanted(&places) != Ok(kind) {
                 tunnel.disconnect().map_err(|error| error.to_string())?;
                 let reason = "the kernel tunnel is closing".into();
-                self.report(vec![by_forwarder(Vec::new(), reason)]);
+                self.report_unused(reason);
                 sleep(DRAIN).await;
                 return Ok(());
             }
@@ -235,18 +229,13 @@ impl KernelTunnel {
     async fn connect(&self, tunnel: &Arc<Tunnel>, node: NodeId) -> Result<(), String> {
         let asked = timeout(ASK_WITHIN, self.ask_for_offer(node))
             .await
-            .ok()
-            .flatten();
+            .unwrap_or(None);
         let (host, offer) = asked.ok_or("the daemon there does not respond")?;
         let offer = offer
             .ok_or("no kernel tunnel there; `godwit node show` for that node gives the reason")?;
         let tunnel = tunnel.clone();
-        blocking(move || {
-            tunnel
-                .connect(node, host, offer)
-                .map_err(|error| error.to_string())
-        })
-        .await
+        let connect = move || tunnel.connect(node, host, offer);
+        blocking(move || connect().map_err(|error| error.to_string())).await
     }
 
     async fn ask_for_offer(&self, node: NodeId) -> Option<(IpAddr, Option<Offer>)> {
@@ -256,19 +245,12 @@ impl KernelTunnel {
         else {
             return None;
         };
-        let addresses = self
-            .peers
-            .resolver()
-            .resolve(&peer.address)
-            .await
-            .ok()?
-            .into_iter();
+        let addresses = self.peers.resolver().resolve(&peer.address).await;
+        let addresses = addresses.ok()?.into_iter();
         // IPv4 sorts first, and has the shorter header.
         let host = addresses.map(|address| address.ip().to_canonical()).min()?;
-        Some((
-            host,
-            offer.and_then(|offer| serde_json::from_str(&offer).ok()),
-        ))
+        let offer = offer.and_then(|offer| serde_json::from_str(&offer).ok());
+        Some((host, offer))
     }
 
     fn describe(&self, kind: NatTunnel, health: &Health, places: &Places) -> Vec<NatPath> {
@@ -301,6 +283,11 @@ impl KernelTunnel {
                 }
             })
             .collect()
+    }
+
+    /// Reports that the traffic to all nodes uses the forwarder.
+    fn report_unused(&self, reason: String) {
+        self.report(vec![by_forwarder(Vec::new(), reason)]);
     }
 
     fn report(&self, paths: Vec<NatPath>) {

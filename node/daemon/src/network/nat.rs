@@ -310,15 +310,11 @@ struct GuestLeases(Replica);
 /// The addresses of a guest's cards on the NAT network, with those of the cards.
 pub(crate) fn addresses(state: &State, guest: &Guest) -> Vec<([u8; 6], Ipv4Addr)> {
     let cards = guest.template.networks.iter();
-    let cards = cards.filter(|card| state.network(card.network).is_some_and(is_nat));
-    cards
-        .filter_map(|card| {
-            Some((
-                card.mac,
-                address(Range::of(state.network(card.network)), card.mac)?,
-            ))
-        })
-        .collect()
+    let cards = cards.filter_map(|card| {
+        let network = state.network(card.network).filter(|found| is_nat(found))?;
+        Some((card.mac, address(Range::of(Some(network)), card.mac)?))
+    });
+    cards.collect()
 }
 
 /// The ports of this node that lead to guests.
@@ -424,7 +420,6 @@ fn project_at(state: &State, sender: IpAddr) -> Option<&str> {
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt;
-    use godwit_network::mesh::Placed;
 
     use super::*;
 
@@ -432,21 +427,10 @@ mod tests {
     fn a_takeover_wakes_the_published_ports() {
         let [primary, me] = [1, 2].map(|byte| NodeId::from_bytes([byte; 16]));
         let places = |at, next: Option<NodeId>| {
-            let vm = Placed {
-                mac: godwit_network::mac(5),
-                address: Ipv4Addr::new(10, 86, 0, 5),
-                at: vec![at],
-                next,
-                is_next_standby: next.is_some(),
-                homes: Vec::new(),
-                left: None,
-            };
-            Arc::new(Places::new(
-                Range::DEFAULT,
-                [me].into(),
-                [].into(),
-                vec![vm],
-            ))
+            let mut vm = crate::fixtures::placed(at, next);
+            vm.is_next_standby = next.is_some();
+            let places = Places::new(Range::DEFAULT, [me].into(), [].into(), vec![vm]);
+            Arc::new(places)
         };
         let before = places(primary, Some(me));
         let placement = watch::Sender::new(places(primary, None));

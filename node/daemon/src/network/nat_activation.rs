@@ -11,6 +11,7 @@ use godwit_proto::id::GuestId;
 use tokio::sync::Notify;
 
 use super::address_owners::AppliedOwners;
+use crate::threads::locked;
 
 /// How long a guest waits for the network.
 const PATIENCE: Duration = Duration::from_secs(15);
@@ -222,7 +223,7 @@ impl NatActivation {
     }
 
     fn known(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.known)
     }
 }
 

@@ -170,7 +170,6 @@ fn resolve<'a>(
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
 
     #[test]

@@ -155,11 +155,8 @@ impl Notifier {
         };
         // This continues under another leader, which would otherwise send the message again.
         for _ in 0..MAX_COMMITS {
-            match self
-                .log
-                .propose_as_node(Command::Notify(batch.delivered(&receiver)))
-                .await
-            {
+            let delivered = Command::Notify(batch.delivered(&receiver));
+            match self.log.propose_as_node(delivered).await {
                 Ok(_) => break,
                 Err(error)
                     if matches!(
@@ -183,12 +180,8 @@ impl Notifier {
         let is_shared =
             batch.resolved.is_empty() && batch.raised.iter().all(|one| one.key.kind == NoQuorum);
         let request = DataRequest::QuorumAlert(receiver.id);
-        if is_shared
-            && self
-                .ask_others(request, |is_sent: &bool| *is_sent)
-                .await
-                .is_some()
-        {
+        let is_sent = |is_sent: &bool| *is_sent;
+        if is_shared && self.ask_others(request, is_sent).await.is_some() {
             return Outcome::Covered;
         }
         if self.send_from_any_node(&receiver, &batch).await.is_err() {

@@ -1,7 +1,7 @@
 //! Seals the settings of receivers. Their keys are stored, backed up and cleaned up with those of backup targets.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use data_encoding::HEXLOWER;
@@ -18,6 +18,7 @@ use tokio::task::block_in_place;
 use tokio::time::sleep;
 
 use super::Notifier;
+use crate::threads::locked;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(3);
 /// How long a node waits to learn of a receiver that its peer already knows.
@@ -64,7 +65,7 @@ impl Notifier {
             .ask_others(DataRequest::ReceiverKey(receiver.id), is_right)
             .await;
         let key = key.ok_or("no node that is up has its key; delete it and add it again")?;
-        self.keys().insert(digest, key.clone());
+        locked(&self.keys).insert(digest, key.clone());
         if let Err(error) = block_in_place(|| self.storage.store_backup_secret(&key)) {
             tracing::warn!(%error, "cannot store the key of a receiver");
         }
@@ -73,18 +74,14 @@ impl Notifier {
 
     /// A key stays in memory, because it is needed to report that the disk with its file has failed.
     fn local_key(&self, digest: [u8; 32]) -> Option<String> {
-        let known = self.keys().get(&digest).cloned();
+        let known = locked(&self.keys).get(&digest).cloned();
         known.or_else(|| {
             // The store also has the secrets of backup targets, which a witness must not get.
             let key = block_in_place(|| self.storage.backup_secret(digest))
                 .filter(|key| cipher(key).is_some())?;
-            self.keys().insert(digest, key.clone());
+            locked(&self.keys).insert(digest, key.clone());
             Some(key)
         })
-    }
-
-    fn keys(&self) -> MutexGuard<'_, BTreeMap<[u8; 32], String>> {
-        self.keys.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The keys that are in use.
@@ -124,7 +121,7 @@ impl Notifier {
                     .collect()
             });
             let used = self.key_digests();
-            self.keys().retain(|digest, _| used.contains(digest));
+            locked(&self.keys).retain(|digest, _| used.contains(digest));
             for receiver in &missing {
                 if self.key(receiver).await.is_ok() {
                     fetched.insert(receiver.id);

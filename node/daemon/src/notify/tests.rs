@@ -34,15 +34,10 @@ fn batch(kind: ProblemKind) -> Batch {
 }
 
 fn send(kind: &str, url: &str, extra: &Value) -> Result<Accepted, String> {
-    let message = notification(
-        &State::new("lab"),
-        "a",
-        now_millis(),
-        &batch(ProblemKind::VmDown),
-    );
-    Endpoint::new(settings(kind, url, extra))
-        .unwrap()
-        .send(&message)
+    let batch = batch(ProblemKind::VmDown);
+    let message = notification(&State::new("lab"), "a", now_millis(), &batch);
+    let endpoint = Endpoint::new(settings(kind, url, extra)).unwrap();
+    endpoint.send(&message)
 }
 
 /// Sends to a server that responds with `status`. Returns the result, and the request's head and body.
@@ -70,41 +65,22 @@ fn post(kind: &str, status: u16) -> (Result<Accepted, String>, String, String) {
 #[test]
 fn a_setting_is_used_or_rejected_without_quoting_a_secret() {
     let (web, mail) = ("https://a.test/hunter2", "smtp://a.test");
+    let (hook, login) = ("webhook", json!({"user": "u", "password": "hunter2"}));
     for (kind, url, extra, expected) in [
-        ("webhook", "a.test/hunter2", json!({}), "invalid URL"),
-        ("webhook", "ftp://a.test/hunter2", json!({}), "https://"),
-        (
-            "webhook",
-            "http://a.test/hunter2\nb",
-            json!({}),
-            "white space",
-        ),
-        (
-            "webhook",
-            "http://u:hunter2@a.test",
-            json!({}),
-            "separately",
-        ),
-        ("webhook", "http://a.test", json!({"ca": ""}), "TLS"),
-        ("webhook", web, json!({"ca": "hunter2"}), "PEM"),
-        (
-            "webhook",
-            web,
-            json!({"token": "hunter2\nx: y"}),
-            "one word",
-        ),
+        (hook, "a.test/hunter2", json!({}), "invalid URL"),
+        (hook, "ftp://a.test/hunter2", json!({}), "https://"),
+        (hook, "http://a.test/hunter2\nb", json!({}), "white space"),
+        (hook, "http://u:hunter2@a.test", json!({}), "separately"),
+        (hook, "http://a.test", json!({"ca": ""}), "TLS"),
+        (hook, web, json!({"ca": "hunter2"}), "PEM"),
+        (hook, web, json!({"token": "hunter2\nx: y"}), "one word"),
         ("slack", web, json!({"to": ["a@a.test"]}), "only for SMTP"),
         ("ntfy", "https://a.test", json!({}), "topic"),
         ("smtp", "a.test:25", json!({}), "smtps://"),
         ("smtp", mail, json!({"to": []}), "recipient"),
         ("smtp", mail, json!({"to": ["a@a.test\r\nDATA"]}), "address"),
         ("smtp", mail, json!({"password": "hunter2"}), "together"),
-        (
-            "smtp",
-            "smtp+plain://a.test",
-            json!({"user": "u", "password": "hunter2"}),
-            "encryption",
-        ),
+        ("smtp", "smtp+plain://a.test", login, "encryption"),
     ] {
         let error = Endpoint::new(settings(kind, url, &extra)).err().unwrap();
         assert!(
@@ -183,37 +159,24 @@ fn mail_is_encrypted_and_authenticated_as_configured() {
     let mut next = || serde_json::from_str::<Value>(&lines.next().unwrap().unwrap()).unwrap();
     let ports = next();
     let login = |password: &str| json!({"ca": ca, "user": "u", "password": password});
+    let one_gone = json!({"to": ["gone@a.test", "ops@a.test"]});
+    let without_ca = json!({"user": "u", "password": "wrong"});
     for (scheme, port, extra, expected) in [
         ("smtp", 0, login("hunter2"), None),
         ("smtps", 1, login("hunter2"), None),
         ("smtp+plain", 2, json!({}), None),
-        (
-            "smtp+plain",
-            2,
-            json!({"to": ["gone@a.test", "ops@a.test"]}),
-            None,
-        ),
+        ("smtp+plain", 2, one_gone, None),
         ("smtp+plain", 2, json!({"to": ["gone@a.test"]}), Some("550")),
-        (
-            "smtps",
-            1,
-            json!({"user": "u", "password": "wrong"}),
-            Some("certificate"),
-        ),
+        ("smtps", 1, without_ca, Some("certificate")),
         ("smtp", 0, login("wrong"), Some("535")),
         ("smtp", 0, json!({}), Some("certificate")),
         ("smtp", 2, login("hunter2"), Some("STARTTLS")),
     ] {
-        let sent = send(
-            "smtp",
-            &format!("{scheme}://127.0.0.1:{}", ports[port]),
-            &extra,
-        );
+        let url = format!("{scheme}://127.0.0.1:{}", ports[port]);
+        let sent = send("smtp", &url, &extra);
         if let Some(expected) = expected {
-            assert!(
-                sent.as_ref().is_err_and(|error| error.contains(expected)),
-                "{sent:?}"
-            );
+            let error = sent.unwrap_err();
+            assert!(error.contains(expected), "{error}");
             continue;
         }
         let rejected = sent.unwrap().rejected.unwrap_or_default();
@@ -237,10 +200,8 @@ fn mail_is_encrypted_and_authenticated_as_configured() {
 
 #[test]
 fn a_quorum_alert_is_remembered_across_a_restart() {
-    let (dir, id) = (
-        tempfile::tempdir().unwrap(),
-        ReceiverId::from_bytes([1; 16]),
-    );
+    let dir = tempfile::tempdir().unwrap();
+    let id = ReceiverId::from_bytes([1; 16]);
     let load = || OwnAlerts::load(dir.path().join("alerts"), NodeId::from_bytes([2; 16]), "a");
     let mut batch = batch(ProblemKind::NoQuorum);
     for is_open in [true, false] {

@@ -25,19 +25,17 @@ pub(crate) fn check(from: NodeId, command: &Command, state: &State) -> Result<()
     };
     let source = |id: MigrationId| state.migration(id).map(|migration| migration.source);
     let target = |id: MigrationId| state.migration(id).map(|migration| migration.target);
-    let end = |node: Option<NodeId>, what: &str| match node {
-        Some(node) => itself(node, what),
-        None => Err(CodedError::new(ErrorCode::NotFound, "migration not found")),
+    let found = |node: Option<NodeId>, missing: &str| {
+        node.ok_or_else(|| CodedError::new(ErrorCode::NotFound, missing))
     };
+    let end = |node, what: &str| itself(found(node, "migration not found")?, what);
     let leader = |what: &str| Err(refuse(format!("only the leader can {what}")));
     match command {
         Command::Node(NodeCommand::Join { report, .. }) => itself(report.id, "join"),
         Command::Cluster(ClusterCommand::Admit { by, .. }) => itself(by.id, "admit a host"),
-        Command::Replica(command) => match reporter(state, command) {
-            Ok(None) => Ok(()),
-            Ok(Some(node)) => itself(node, "report on a replica"),
-            Err(error) => Err(error),
-        },
+        Command::Replica(command) => {
+            reporter(state, command)?.map_or(Ok(()), |node| itself(node, "report on a replica"))
+        }
         Command::Resource(ResourceCommand::ChangePool(_, change)) => match **change {
             PoolChange::Report(node, _) => itself(node, "report on a pool"),
             _ => Ok(()),
@@ -50,16 +48,10 @@ pub(crate) fn check(from: NodeId, command: &Command, state: &State) -> Result<()
                 RetentionChange::Restore(..) | RetentionChange::Delete
             ) =>
         {
-            match state
-                .object(*id)
-                .and_then(|copy| state.node_of_retained(copy))
-            {
-                Some(node) => itself(node, "report on a retained copy"),
-                None => Err(CodedError::new(
-                    ErrorCode::NotFound,
-                    "retained copy not found",
-                )),
-            }
+            let copy = state.object(*id);
+            let node = copy.and_then(|copy| state.node_of_retained(copy));
+            let node = found(node, "retained copy not found")?;
+            itself(node, "report on a retained copy")
         }
         Command::Backup(BackupCommand::Trigger { .. }) => leader("trigger a schedule"),
         Command::Backup(BackupCommand::DeleteTestVm(_)) => leader("delete the VM of a boot test"),
@@ -74,13 +66,10 @@ pub(crate) fn check(from: NodeId, command: &Command, state: &State) -> Result<()
             | BackupCommand::ReportBackups { job, .. }
             | BackupCommand::ReportLost { job, .. }
             | BackupCommand::FailJob { job, .. },
-        ) => match state.object::<Job>(*job).and_then(|job| job.node) {
-            Some(node) => itself(node, "report on a job"),
-            None => Err(CodedError::new(
-                ErrorCode::NotFound,
-                "the job has not begun",
-            )),
-        },
+        ) => {
+            let node = state.object::<Job>(*job).and_then(|job| job.node);
+            itself(found(node, "the job has not begun")?, "report on a job")
+        }
         Command::Certificate(CertificateCommand::Report(node, _)) => {
             itself(*node, "report a certificate")
         }

@@ -1,12 +1,13 @@
 //! Reports nodes whose clocks are far off. Only displayed times and the certificates of clients depend on that.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use godwit_proto::id::{NodeId, Timestamp};
 
 use crate::host::clock::now_millis;
+use crate::threads::locked;
 
 /// The clock difference above which a node is reported. It is more than a proposal can take to arrive.
 const CLOCKS_APART: Duration = Duration::from_secs(30);
@@ -25,7 +26,7 @@ impl PeerClocks {
         let Some((apart, word)) = apart(said, now_millis()) else {
             return;
         };
-        let mut told = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut told = locked(&self.0);
         told.retain(|_, at| at.elapsed() < TELL_AGAIN);
         if told.len() < MAX_TOLD && !told.contains_key(&node) {
             told.insert(node, Instant::now());

@@ -213,13 +213,13 @@ impl PeerRpc {
 fn raft_error(from: NodeId, error: &HandleError) -> CodedError {
     let coded = CodedError::from_error(ErrorCode::PeerProtocol, error);
     match error {
-HandleError::NotMember(_) => no_member(from),
-HandleError::NotVoter(_) => coded.with_fix(
+        HandleError::NotMember(_) => no_member(from),
+        HandleError::NotVoter(_) => coded.with_fix(
             "if the node is a voter, this resolves as soon as the node that rejected the request reaches \
              a known voter",
-),
-_ => coded,
-}
+        ),
+        _ => coded,
+    }
 }
 
 impl Handler for PeerRpc {

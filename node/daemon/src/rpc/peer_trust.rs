@@ -77,11 +77,8 @@ impl PeerTrust {
             return Err(no_member(peer));
         }
         let busy = || {
-            CodedError::new(
-                ErrorCode::Busy,
-                "this node is verifying too many unknown peers concurrently",
-            )
-            .with_fix("try again in a moment")
+            let text = "this node is verifying too many unknown peers concurrently";
+            CodedError::new(ErrorCode::Busy, text).with_fix("try again in a moment")
         };
         let _place = self.doubts.try_acquire().map_err(|_| busy())?;
         self.log.linearize().await?;

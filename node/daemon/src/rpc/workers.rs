@@ -76,11 +76,9 @@ fn as_own_cordon(command: &Command) -> Option<OwnCordon> {
 }
 
 fn denied(id: NodeId, action: &str) -> CodedError {
-    CodedError::new(
-        ErrorCode::Denied,
-        format!("node {id} is a worker, and may not {action}"),
-    )
-    .with_fix("run the command on a node that is not a worker")
+    let text = format!("node {id} is a worker, and may not {action}");
+    CodedError::new(ErrorCode::Denied, text)
+        .with_fix("run the command on a node that is not a worker")
 }
 
 struct Worker<'a> {

@@ -86,15 +86,11 @@ impl LocalPools {
                 return Vec::new();
             };
             let local = state.pools().filter(|pool| pool.kind == PoolKind::Local);
-            local
-                .map(|pool| {
-                    (
-                        pool.clone(),
-                        node.pool_status(pool.id),
-                        node.pools.contains(&pool.id),
-                    )
-                })
-                .collect()
+            let describe = |pool: &Pool| {
+                let is_listed = node.pools.contains(&pool.id);
+                (pool.clone(), node.pool_status(pool.id), is_listed)
+            };
+            local.map(describe).collect()
         })
     }
 
@@ -149,11 +145,10 @@ impl LocalPools {
         let is_current = is_settled || self.catch_up() && options() == Some(pool.options);
         is_current.then(|| {
             if !exists {
-                file.create(
-                    size,
-                    self.log
-                        .with_state(|state| state.has_volumes_in(self.me, pool.id)),
-                )?;
+                let has_volumes = self
+                    .log
+                    .with_state(|state| state.has_volumes_in(self.me, pool.id));
+                file.create(size, has_volumes)?;
             }
             file.grow(size)
         })
@@ -162,13 +157,9 @@ impl LocalPools {
     /// `None` while the pool is unavailable.
     fn shares_blocks(&mut self, pool: &Pool) -> Option<bool> {
         let device = self.storage.file_system_of(pool)?;
-        if self
-            .probed
-            .get(&pool.id)
-            .is_none_or(|(known, _)| *known != device)
-        {
-            self.probed
-                .insert(pool.id, (device, self.storage.probe_block_sharing(pool)?));
+        if self.probed.get(&pool.id).map(|(known, _)| *known) != Some(device) {
+            let shares = self.storage.probe_block_sharing(pool)?;
+            self.probed.insert(pool.id, (device, shares));
         }
         Some(self.probed.get(&pool.id)?.1)
     }

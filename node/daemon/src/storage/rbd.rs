@@ -47,11 +47,8 @@ impl RbdPools {
         tasks.spawn(self.clone().prune_keys());
         loop {
             let current: BTreeSet<PoolId> = self.log.with_state(|state| {
-                state
-                    .pools()
-                    .filter(|pool| pool.rbd.is_some())
-                    .map(|pool| pool.id)
-                    .collect()
+                let pools = state.pools().filter(|pool| pool.rbd.is_some());
+                pools.map(|pool| pool.id).collect()
             });
             for id in current.difference(&known) {
                 tasks.spawn(self.clone().probe(*id));
@@ -80,16 +77,12 @@ impl RbdPools {
         access: CephAccess,
     ) -> Result<(RbdPool, Vec<String>), CodedError> {
         if !self.may_have_keys(self.me) {
-            return Err(CodedError::new(
-                ErrorCode::RequestInvalid,
-                "this node runs no VMs, so it stores no Ceph keys",
-            )
-            .with_fix("send the request to a member that is not a witness"));
+            let text = "this node runs no VMs, so it stores no Ceph keys";
+            return Err(CodedError::new(ErrorCode::RequestInvalid, text)
+                .with_fix("send the request to a member that is not a witness"));
         }
-        blocking(&self.storage, move |storage| {
-            storage.register_ceph(pool, &access)
-        })
-        .await
+        let register = move |storage: &Storage| storage.register_ceph(pool, &access);
+        blocking(&self.storage, register).await
     }
 
     /// Waits briefly until the other hosts have fetched the key of `rbd`. Returns the names of those that have not.
@@ -130,13 +123,9 @@ impl RbdPools {
     async fn probe(self: Arc<Self>, id: PoolId) {
         let (mut last_error, mut was_available) = (None, true);
         while let Some(pool) = self.pool(id) {
-            let probed = pool.clone();
             let fetched = self.fetch_key(&pool).await;
             // The previous key may still work.
-            let result = blocking(&self.storage, move |storage| {
-                storage.probe_rbd_pool(&probed)
-            })
-            .await;
+            let result = self.with_ceph(&pool, Storage::probe_rbd_pool).await;
             let is_available = result.is_ok();
             self.pools.set_rbd_status(id, result.clone().ok());
             let error = fetched.and(result).err();
@@ -168,11 +157,8 @@ impl RbdPools {
             return Ok(());
         };
         if self.me.is_worker() && !self.may_have_keys(self.me) {
-            return Err(CodedError::new(
-                ErrorCode::Denied,
-                "this node is a worker, and has no access to Ceph keys",
-            )
-            .with_fix(
+            let text = "this node is a worker, and has no access to Ceph keys";
+            return Err(CodedError::new(ErrorCode::Denied, text).with_fix(
                 "to trust it with all data in RBD pools, give it the label ceph-keys=allow",
             ));
         }
@@ -233,11 +219,7 @@ impl RbdPools {
     /// Removes the pending images whose volumes are gone (BAK-24). `found` has when this node first saw each.
     async fn remove_abandoned(&self, pool: &Pool, found: &mut BTreeMap<VolumeId, Instant>) {
         let remove = async {
-            let listed = pool.clone();
-            let pending = blocking(&self.storage, move |storage| {
-                storage.pending_rbd_volumes(&listed)
-            })
-            .await?;
+            let pending = self.with_ceph(pool, Storage::pending_rbd_volumes).await?;
             found.retain(|id, _| pending.contains(id));
             let mut result = Ok(());
             for id in pending {
@@ -251,19 +233,16 @@ impl RbdPools {
                 if !found.contains_key(&id) {
                     tracing::info!(volume = %id, pool = pool.meta.name, "removing any RBD image that a failed job has left");
                 }
-                let (pool, age) = (
-                    pool.clone(),
-                    found.entry(id).or_insert_with(Instant::now).elapsed(),
-                );
-                let removed = blocking(&self.storage, move |storage| {
+                let age = found.entry(id).or_insert_with(Instant::now).elapsed();
+                let removed = self.with_ceph(pool, move |storage, pool| {
                     // Since the first listing, the job may have succeeded, and a user may have kept the image of its volume.
-                    if storage.pending_rbd_volumes(&pool)?.contains(&id) {
+                    if storage.pending_rbd_volumes(pool)?.contains(&id) {
                         storage
-                            .discard_volume(&pool, id, permit)
+                            .discard_volume(pool, id, permit)
                             .map_err(|error| CodedError::from_error(ErrorCode::Disk, &error))?;
                     }
                     if age >= PENDING_TIMEOUT {
-                        storage.set_rbd_pending(&pool, id, false)?;
+                        storage.set_rbd_pending(pool, id, false)?;
                     }
                     Ok(())
                 });
@@ -278,11 +257,7 @@ impl RbdPools {
 
     async fn remove_unused_bases(&self, pool: &Pool) {
         let remove = async {
-            let listed = pool.clone();
-            let mut bases = blocking(&self.storage, move |storage| {
-                storage.list_rbd_bases(&listed)
-            })
-            .await?;
+            let mut bases = self.with_ceph(pool, Storage::list_rbd_bases).await?;
             // The state must be newer than the list, or the base of a new image would look unused.
             self.log.linearize().await?;
             self.log.with_state(|state| {
@@ -292,13 +267,10 @@ impl RbdPools {
             });
             let mut result = Ok(());
             for (name, _) in bases {
-                let pool = pool.clone();
-                result = result.and(
-                    blocking(&self.storage, move |storage| {
-                        storage.remove_rbd_base(&pool, name)
-                    })
-                    .await,
-                );
+                let removed = self.with_ceph(pool, move |storage, pool| {
+                    storage.remove_rbd_base(pool, name)
+                });
+                result = result.and(removed.await);
             }
             result
         };
@@ -318,6 +290,16 @@ impl RbdPools {
                 block_in_place(|| self.storage.prune_ceph_keys(&used));
             }
         }
+    }
+
+    /// Runs [`blocking`] work on a pool.
+    async fn with_ceph<T: Send + 'static>(
+        &self,
+        pool: &Pool,
+        work: impl FnOnce(&Storage, &Pool) -> Result<T, CodedError> + Send + 'static,
+    ) -> Result<T, CodedError> {
+        let pool = pool.clone();
+        blocking(&self.storage, move |storage| work(storage, &pool)).await
     }
 
     fn pool(&self, id: PoolId) -> Option<Pool> {

@@ -127,23 +127,18 @@ async fn read(
 
 #[cfg(test)]
 mod tests {
+    use godwit_peers::identity::sha256;
     use godwit_proto::id::ImageId;
-    use ring::digest::{SHA256, digest};
 
     use super::*;
-    use crate::config::DataDir;
+    use crate::fixtures::data_dir;
     use crate::storage::open_for_test;
 
     const IMAGE: ImageId = ImageId::from_bytes([1; 16]);
 
-    fn sha256(bytes: &[u8]) -> [u8; 32] {
-        digest(&SHA256, bytes).as_ref().try_into().unwrap()
-    }
-
     #[tokio::test(flavor = "multi_thread")]
     async fn an_image_arrives_as_it_was_sent_and_its_zeros_are_not_sent() {
-        let dir = tempfile::tempdir().unwrap();
-        let data = DataDir::open(dir.path()).unwrap();
+        let (_dir, data) = data_dir();
         let storage = open_for_test(&data, None);
         let mut image = vec![0; (9 << 20) + 700];
         image[5 << 20] = 7;
@@ -167,8 +162,7 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_node_that_sends_something_else_leaves_nothing() {
-        let dir = tempfile::tempdir().unwrap();
-        let data = DataDir::open(dir.path()).unwrap();
+        let (_dir, data) = data_dir();
         let storage = open_for_test(&data, None);
         let part = |zeros: u64, length: u32, bytes: &[u8]| {
             [&zeros.to_le_bytes()[..], &length.to_le_bytes(), bytes].concat()

@@ -203,10 +203,8 @@ impl Volumes {
         // The VM's own directory would make the image one of its disks, whose loss ends it.
         let dir = dir.join("memory");
         let failed = |error| {
-            CodedError::new(
-                ErrorCode::Disk,
-                format!("cannot read volume {}: {error}", volume.meta.name),
-            )
+            let text = format!("cannot read volume {}: {error}", volume.meta.name);
+            CodedError::new(ErrorCode::Disk, text)
         };
         std::fs::create_dir_all(&dir).map_err(failed)?;
         let (file, attachment) = self

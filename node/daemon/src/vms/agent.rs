@@ -3,7 +3,7 @@
 //! Two tasks share the [`Agent`](agent::Agent): one sends heartbeats to the leader and receives the desired
 //! state, the other acts on it. Guest processes get new proofs as soon as the lease is renewed.
 
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use godwit_control_plane::agent::{Action, Agent, MigrationPeers};
@@ -28,6 +28,7 @@ use crate::host::clock::boot_time;
 use crate::membership::joining::Joining;
 use crate::storage::space_guard::SpaceGuard;
 use crate::storage::volumes::Volumes;
+use crate::threads::locked;
 use crate::vms::lease_renewals::LeaseRenewals;
 use crate::vms::ledger::{LedgerFile, LedgerWriter};
 use crate::vms::migration_tokens::MigrationTokens;
@@ -290,7 +291,7 @@ impl AgentLoop {
         for action in actions {
             match action {
                 Action::Record(ledger) => {
-                    let has_begun = self.ledger().begin(ledger);
+                    let has_begun = locked(&self.ledger).begin(ledger);
                     again |= has_begun && self.finish_ledger(LEDGER_TIMEOUT);
                 }
                 action => {
@@ -308,7 +309,7 @@ impl AgentLoop {
 
     /// Returns whether the agent has learned of a new ledger on disk.
     fn finish_ledger(&self, timeout: Duration) -> bool {
-        let written = self.ledger().finish(timeout);
+        let written = locked(&self.ledger).finish(timeout);
         written
             .inspect(|ledger| self.agent().recorded(ledger))
             .is_some()
@@ -501,12 +502,8 @@ impl AgentLoop {
         });
     }
 
-    fn ledger(&self) -> MutexGuard<'_, LedgerWriter> {
-        self.ledger.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn agent(&self) -> MutexGuard<'_, Agent> {
-        self.agent.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.agent)
     }
 }
 

@@ -1,7 +1,9 @@
 //! How punctually this node's lease is renewed, for metrics.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
+
+use crate::threads::locked;
 
 /// The renewals of the lease since the daemon started. Times are those of [`boot_time`](crate::host::clock::boot_time).
 #[derive(Debug, Default)]
@@ -35,7 +37,7 @@ impl LeaseRenewals {
     }
 
     fn renewals(&self) -> MutexGuard<'_, Renewals> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.0)
     }
 }
 

@@ -4,7 +4,7 @@
 //! source directly, and commits only a placeholder.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Mutex, OnceLock};
 use std::time::Duration;
 
 use godwit_control_plane::state::State;
@@ -19,6 +19,7 @@ use godwit_proto::peer::PeerRequest;
 use crate::consensus::cluster_log::ClusterLog;
 use crate::rpc::peer::{ask, peer_of};
 use crate::rpc::vm_handlers::no_migration;
+use crate::threads::locked;
 
 const PLACEHOLDER: &str = "withheld";
 /// Longer than any token.
@@ -101,7 +102,7 @@ impl MigrationTokens {
             if running(id) != Some((self.me, from)) || token.len() > MAX_TOKEN_BYTES {
                 return Err(no_migration());
             }
-            let mut received = self.received();
+            let mut received = locked(&self.received);
             received.retain(|id, _| running(*id).is_some());
             received.insert(id, token);
             Ok(())
@@ -110,14 +111,10 @@ impl MigrationTokens {
 
     /// On the source: the token to use, given the one in the log.
     pub(crate) fn resolve(&self, id: MigrationId, committed: String) -> String {
-        let received = self.received().get(&id).cloned();
+        let received = locked(&self.received).get(&id).cloned();
         received
             .filter(|_| committed == PLACEHOLDER)
             .unwrap_or(committed)
-    }
-
-    fn received(&self) -> MutexGuard<'_, BTreeMap<MigrationId, String>> {
-        self.received.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -1,7 +1,7 @@
 //! Sends and answers the queries that decide between the ends of a broken checkpoint stream (SBY-14).
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use futures_util::stream::{self, FuturesUnordered, StreamExt};
@@ -17,6 +17,7 @@ use tokio::sync::OnceCell;
 use tokio::time::{Instant, timeout_at};
 
 use crate::rpc::peer::peer_of;
+use crate::threads::locked;
 use crate::vms::processes::Guests;
 
 /// How long the primary's node may take to respond, in a cluster without an arbiter.
@@ -133,7 +134,7 @@ impl StandbyArbiter {
     }
 
     fn shared_probe(&self, primary: NodeId, standby: NodeId) -> Arc<SharedProbe> {
-        let mut probes = self.probes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut probes = locked(&self.probes);
         probes.retain(|_, probe| probe.upgrade().is_some_and(|probe| !probe.initialized()));
         let entry = probes.entry((primary, standby)).or_default();
         let probe = entry.upgrade().unwrap_or_default();

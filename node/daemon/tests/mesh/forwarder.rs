@@ -38,14 +38,8 @@ pub(crate) fn connect(hosts: &mut [Host]) {
 fn hand_over(host: &mut Host) {
     let Files { queues, sockets } = host.forwarder.files();
     let files = Files {
-        queues: queues
-            .iter()
-            .map(|queue| queue.try_clone().unwrap())
-            .collect(),
-        sockets: sockets
-            .iter()
-            .map(|socket| socket.try_clone().unwrap())
-            .collect(),
+        queues: Vec::from_iter(queues.iter().map(|queue| queue.try_clone().unwrap())),
+        sockets: Vec::from_iter(sockets.iter().map(|socket| socket.try_clone().unwrap())),
     };
     let state = serde_json::to_vec(&host.forwarder.export().unwrap()).unwrap();
     let (relay, _) = Relay::pair().unwrap();

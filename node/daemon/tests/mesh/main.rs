@@ -4,6 +4,8 @@
 #![allow(clippy::unwrap_used)] // clippy does not recognise helpers of tests as tests
 
 mod forwarder;
+#[path = "../../../network/tests/network/namespace.rs"]
+mod namespace;
 mod spoofing;
 mod takeover;
 mod world;
@@ -14,8 +16,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use godwit_network::Range;
+use namespace::Namespace;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, ipproto, socket_with};
-use world::{Namespace, OUTSIDE, OUTSIDE6, World, has_ipv6, host_address, host_address6};
+use world::{OUTSIDE, OUTSIDE6, World, has_ipv6, host_address, host_address6};
 
 const PATIENCE: Duration = Duration::from_secs(10);
 
@@ -115,10 +118,8 @@ fn a_node_gets_in_what_its_own_guests_send_and_nothing_else() {
         (mac(three), three, true),
     ] {
         let text: &[u8] = if is_good { b"good" } else { b"bad" };
-        to.receive(
-            from,
-            &mut datagram([db.mac, source], address, db.address, text),
-        );
+        let mut frame = datagram([db.mac, source], address, db.address, text);
+        to.receive(from, &mut frame);
         if is_good {
             // The bad ones would have come before.
             let mut received = [0; 9];
@@ -157,20 +158,15 @@ fn connections_go_on_when_their_guest_moves() {
         echo(&world.outside, (outside[index], 7));
         echo(&world.guests[web].place, (address, 7));
         echo(&world.guests[db].place, (of_db[index], 7));
-        let guest = &world.guests[web].place;
+        let (guest, other) = (&world.guests[web].place, &world.guests[db].place);
+        let host = &world.hosts[0].place;
         let published = (hosts[index], port);
         for (way, stream) in [
             ("out", connect(guest, (outside[index], 7))),
             ("to a published port", connect(&world.outside, published)),
             ("to a guest", connect(guest, (of_db[index], 7))),
-            (
-                "from its host",
-                connect(&world.hosts[0].place, (address, 7)),
-            ),
-            (
-                "from a guest",
-                connect(&world.guests[db].place, (address, 7)),
-            ),
+            ("from its host", connect(host, (address, 7))),
+            ("from a guest", connect(other, (address, 7))),
         ] {
             streams.push((format!("{way}, from or to {address}"), stream));
         }

@@ -27,40 +27,26 @@ enum Passes {
 }
 
 fn frame(source: [u8; 6], kind: u16, parts: &[&[u8]]) -> Vec<u8> {
-    [
-        &[0xff; 6][..],
-        &source,
-        &kind.to_be_bytes(),
-        &parts.concat(),
-    ]
-    .concat()
+    let kind = kind.to_be_bytes();
+    [&[0xff; 6][..], &source, &kind, &parts.concat()].concat()
 }
 
 fn arp(mac: [u8; 6], ip: [u8; 4]) -> Vec<u8> {
-    frame(
-        MAC,
-        0x0806,
-        &[&[0, 1, 8, 0, 6, 4, 0, 2], &mac, &ip, &[0; 10]],
-    )
+    let header = [0, 1, 8, 0, 6, 4, 0, 2];
+    frame(MAC, 0x0806, &[&header, &mac, &ip, &[0; 10]])
 }
 
 fn udp(from: [u8; 4], to: [u8; 4], port: u8) -> Vec<u8> {
     let header = [0x45, 0, 0, 28, 0, 0, 0, 0, 64, 17, 0, 0];
-    frame(
-        MAC,
-        0x0800,
-        &[&header, &from, &to, &[0, 9, 0, port, 0, 8, 0, 0]],
-    )
+    let datagram = [0, 9, 0, port, 0, 8, 0, 0];
+    frame(MAC, 0x0800, &[&header, &from, &to, &datagram])
 }
 
 fn icmp6(from: &str, kind: u8, target: &str) -> Vec<u8> {
     let [from, target] = [from, target].map(|text| text.parse::<Ipv6Addr>().unwrap().octets());
     let header = [0x60, 0, 0, 0, 0, 24, 58, 255];
-    frame(
-        MAC,
-        0x86dd,
-        &[&header, &from, &target, &[kind], &[0; 7], &target],
-    )
+    let message = [kind, 0, 0, 0, 0, 0, 0, 0];
+    frame(MAC, 0x86dd, &[&header, &from, &target, &message, &target])
 }
 
 fn with(mut frame: Vec<u8>, offset: usize, byte: u8) -> Vec<u8> {

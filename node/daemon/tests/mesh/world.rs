@@ -4,11 +4,7 @@
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
-use std::os::fd::AsFd;
 use std::path::Path;
-use std::process::Command;
-use std::sync::atomic::{AtomicU32, Ordering};
-use std::thread;
 
 use godwit_network::forwarder::{Files, Forwarder, Handover, LANES, Relay};
 use godwit_network::mesh::{Placed, Places};
@@ -16,57 +12,12 @@ use godwit_network::tap_filter::{isolate_from_host, prevent_spoofing};
 use godwit_network::{Config, NatNetwork, Protocol, Publish, Range, address, mac, nodes, prefix6};
 use godwit_proto::id::NodeId;
 use godwit_vmm::devices::virtio::net::make_port_queues;
-use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+
+use crate::namespace::{self, Namespace, mac_text};
 
 pub(crate) const OUTSIDE: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 2);
 pub(crate) const OUTSIDE6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 2);
 const BRIDGE: &str = "godwit0";
-
-static NEXT: AtomicU32 = AtomicU32::new(0);
-
-/// A network namespace.
-pub(crate) struct Namespace(String);
-
-impl Namespace {
-    fn new(role: &str) -> Self {
-        let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        let name = format!("gwmesh-{}-{number}-{role}", std::process::id());
-        let status = Command::new("ip").args(["netns", "add", &name]).status();
-        assert!(status.unwrap().success());
-        let namespace = Self(name);
-        namespace.sh("ip link set lo up");
-        namespace
-    }
-
-    /// Runs `work` in a thread that is in the namespace, as are its children.
-    pub(crate) fn run<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
-        let enter = || {
-            let file = File::open(format!("/run/netns/{}", self.0)).unwrap();
-            let kind = Some(LinkNameSpaceType::Network);
-            move_into_link_name_space(file.as_fd(), kind).unwrap();
-            work()
-        };
-        let ended = thread::scope(|scope| scope.spawn(enter).join());
-        ended.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-    }
-
-    /// Runs a script and returns what it writes.
-    pub(crate) fn sh(&self, script: &str) -> String {
-        let mut command = Command::new("ip");
-        command.args(["netns", "exec", &self.0, "sh", "-ec", script]);
-        let output = command.output().unwrap();
-        let errors = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "{script}\n{errors}");
-        String::from_utf8(output.stdout).unwrap()
-    }
-}
-
-impl Drop for Namespace {
-    fn drop(&mut self) {
-        let delete = ["netns", "delete", &self.0];
-        let _ = Command::new("ip").args(delete).status();
-    }
-}
 
 /// A node with its part of the network.
 pub(crate) struct Host {
@@ -128,9 +79,7 @@ pub(crate) struct World {
 impl World {
     /// `None` where this test cannot run.
     pub(crate) fn new(hosts: usize) -> Option<Self> {
-        let has = |program: &str, flag| Command::new(program).arg(flag).output().is_ok();
-        let may = rustix::process::geteuid().is_root() && File::open("/dev/net/tun").is_ok();
-        if !may || !has("ip", "-V") || !has("nft", "-v") {
+        if !namespace::is_supported() || File::open("/dev/net/tun").is_err() {
             godwit_testkit::skipped!("needs root, /dev/net/tun, ip and nft");
             return None;
         }
@@ -152,7 +101,7 @@ impl World {
             outside.sh(&format!(
                 "ip link add to{number} type veth peer name eth0 netns {}
                  ip link set to{number} master lan up",
-                place.0
+                place.name
             ));
             place.sh(&format!(
                 "ip address add {}/24 dev eth0
@@ -189,12 +138,8 @@ impl World {
                 };
                 // Without a daemon to relay them, all frames must take the tunnels.
                 let (relay, _) = Relay::pair().unwrap();
-                Forwarder::start(
-                    files,
-                    relay,
-                    Handover::first(&Places::default(), network.router()),
-                )
-                .unwrap()
+                let handover = Handover::first(&Places::default(), network.router());
+                Forwarder::start(files, relay, handover).unwrap()
             });
             Host {
                 id: *id,
@@ -220,11 +165,11 @@ impl World {
         let (mac, place) = (mac(number), Namespace::new("guest"));
         let address = address(Range::DEFAULT, mac).unwrap();
         let tap = format!("tap{number}");
-        let text = mac.map(|byte| format!("{byte:02x}")).join(":");
+        let text = mac_text(mac);
         self.hosts[host].place.sh(&format!(
             "ip link add {tap} type veth peer name eth0 address {text} netns {}
              ip link set {tap} master {BRIDGE} up",
-            place.0
+            place.name
         ));
         let [a, b, c, d, e, f] = mac;
         let half = u64::from_be_bytes([a ^ 2, b, c, 0xff, 0xfe, d, e, f]);
@@ -266,27 +211,17 @@ impl World {
     /// Moves a guest, as the cluster does: all hosts know before that it may happen.
     pub(crate) fn move_guest(&mut self, guest: usize, to: usize) {
         self.tell(Some((guest, to)));
-        let Guest {
-            hosts,
-            tap,
-            mac,
-            address,
-            ..
-        } = &mut self.guests[guest];
-        let from = *hosts.last().unwrap();
-        let name = &self.hosts[to].place.0;
-        self.hosts[from]
-            .place
-            .sh(&format!("ip link set {tap} netns {name}"));
+        let guest = &mut self.guests[guest];
+        let (tap, source) = (&guest.tap, *guest.hosts.last().unwrap());
+        let (source, target) = (&self.hosts[source].place, &self.hosts[to].place);
+        source.sh(&format!("ip link set {tap} netns {}", target.name));
         // Connections must survive the filters. A guest that never moved has none, so that the mesh's own checks are tested.
-        self.hosts[to].place.run(|| {
-            prevent_spoofing(tap, *mac, &[*address]).unwrap();
+        target.run(|| {
+            prevent_spoofing(tap, guest.mac, &[guest.address]).unwrap();
             isolate_from_host(tap).unwrap();
         });
-        self.hosts[to]
-            .place
-            .sh(&format!("ip link set {tap} master {BRIDGE} up"));
-        hosts.push(to);
+        target.sh(&format!("ip link set {tap} master {BRIDGE} up"));
+        guest.hosts.push(to);
         self.tell(None);
     }
 
@@ -317,12 +252,8 @@ impl World {
         });
         let placed: Vec<_> = placed.collect();
         for host in &self.hosts {
-            let places = Places::new(
-                Range::DEFAULT,
-                [host.id].into(),
-                addresses.clone(),
-                placed.clone(),
-            );
+            let here = [host.id].into();
+            let places = Places::new(Range::DEFAULT, here, addresses.clone(), placed.clone());
             let arrived = places.arrived();
             host.place
                 .run(|| NatNetwork::set_arrived(&host.config, &arrived).unwrap());

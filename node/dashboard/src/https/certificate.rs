@@ -89,12 +89,7 @@ impl Certificate {
     /// The SHA-256, as browsers show it.
     pub(super) fn fingerprint(&self) -> String {
         let sum = digest(&SHA256, &lock(&self.current).cert[0]);
-        let pairs: Vec<_> = sum
-            .as_ref()
-            .iter()
-            .map(|byte| format!("{byte:02X}"))
-            .collect();
-        pairs.join(":")
+        Vec::from_iter(sum.as_ref().iter().map(|byte| format!("{byte:02X}"))).join(":")
     }
 
     pub(super) async fn reload_until(self: Arc<Self>, mut stop: watch::Receiver<bool>) {
@@ -139,13 +134,8 @@ pub(super) fn read_text(path: &Path) -> Result<String, CodedError> {
     let mut bytes = Vec::new();
     let read = File::open(path).and_then(|file| file.take(MAX_FILE_BYTES).read_to_end(&mut bytes));
     read.map_err(|error| unreadable(&error, "check the path and its permissions"))?;
-    let text = encoding::decode(&bytes);
-    let text = text.map_err(|error| {
-        unreadable(
-            &error,
-            "use a text file; `openssl` converts DER and PKCS#12 to PEM",
-        )
-    })?;
+    let fix = "use a text file; `openssl` converts DER and PKCS#12 to PEM";
+    let text = encoding::decode(&bytes).map_err(|error| unreadable(&error, fix))?;
     Ok(text.into_owned())
 }
 
@@ -202,11 +192,7 @@ pub(super) fn generate(names: Vec<String>) -> Result<String, rcgen::Error> {
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     let key = KeyPair::generate()?;
     let certificate = params.self_signed(&key)?;
-    Ok([
-        pem("CERTIFICATE", certificate.der()),
-        pem("PRIVATE KEY", &key.serialize_der()),
-    ]
-    .concat())
+    Ok(pem("CERTIFICATE", certificate.der()) + &pem("PRIVATE KEY", &key.serialize_der()))
 }
 
 fn pem(label: &str, der: &[u8]) -> String {

@@ -296,9 +296,7 @@ fn invalid(text: impl Into<String>, fix: &str) -> CodedError {
 }
 
 fn logged_out() -> ApiError {
-    let error = CodedError::new(
-        ErrorCode::Unauthenticated,
-        "this browser is not logged in, or its session has ended",
-    );
+    let text = "this browser is not logged in, or its session has ended";
+    let error = CodedError::new(ErrorCode::Unauthenticated, text);
     ApiError::with_status(StatusCode::UNAUTHORIZED, error.with_fix("log in again"))
 }

@@ -55,12 +55,7 @@ pub(super) async fn callback(
         return failed(&site, &not_configured());
     };
     let browser = &connection.caller;
-    let cookie = site
-        .cookies
-        .login
-        .read(&headers)
-        .unwrap_or_default()
-        .to_owned();
+    let cookie = String::from(site.cookies.login.read(&headers).unwrap_or_default());
     let route = LoginRoute(Method::GET, Uri::from_static(CALLBACK));
     let user = provider
         .run(&browser.name, move |provider| {
@@ -93,12 +88,8 @@ pub(super) async fn callback(
 fn failed(site: &Site, error: &ApiError) -> Response {
     let mut failure = error.failure();
     failure.causes.truncate(2);
-    let texts = failure
-        .causes
-        .iter_mut()
-        .chain([&mut failure.message])
-        .chain(&mut failure.fix);
-    for text in texts {
+    let texts = failure.causes.iter_mut().chain(&mut failure.fix);
+    for text in texts.chain([&mut failure.message]) {
         // JSON would make these longer.
         *text = text.replace(char::is_control, " ");
         let escapes = text
@@ -117,9 +108,7 @@ fn failed(site: &Site, error: &ApiError) -> Response {
 }
 
 fn not_configured() -> ApiError {
-    let error = CodedError::new(
-        ErrorCode::NotFound,
-        "this node has no OpenID Connect provider",
-    );
+    let text = "this node has no OpenID Connect provider";
+    let error = CodedError::new(ErrorCode::NotFound, text);
     error.with_fix("log in with a token").into()
 }

@@ -126,12 +126,8 @@ impl Provider {
                     "use the provider's https:// URL; http:// is allowed only on loopback",
                 )
             })?;
-        let secret = options
-            .client_secret_file
-            .as_deref()
-            .map(read_text)
-            .transpose()?;
-        let secret = secret.map(|secret| secret.trim().to_owned());
+        let secret = options.client_secret_file.as_deref().map(read_text);
+        let secret = secret.transpose()?.map(|secret| secret.trim().to_owned());
         if secret.as_deref() == Some("") {
             return Err(invalid(
                 "the file with the client secret is empty",
@@ -243,14 +239,10 @@ impl Provider {
             .map_err(|error| failed("the provider's ID token is invalid", &error))?;
         // The subject may be enough.
         let user_info = || {
-            self.user_info(&client, tokens.access_token().secret())
-                .unwrap_or_else(|error| {
-                    self.warn(
-                        "cannot get a user's email address and groups from the provider",
-                        &error,
-                    );
-                    Value::Null
-                })
+            let text = "cannot get a user's email address and groups from the provider";
+            let info = self.user_info(&client, tokens.access_token().secret());
+            info.inspect_err(|error| self.warn(text, error))
+                .unwrap_or_default()
         };
         let payload = payload(&token.to_string())
             .ok_or_else(|| rejected("the provider's ID token is malformed"))?;
@@ -302,13 +294,9 @@ impl Provider {
         if let Some((_, client)) = cached.filter(|(at, _)| at.elapsed() < CACHE_TIME) {
             return Ok(client);
         }
-        let metadata =
-            CoreProviderMetadata::discover(&self.issuer, &self.http).map_err(|error| {
-                failed(
-                    "cannot get the configuration of the OpenID Connect provider",
-                    &error,
-                )
-            })?;
+        let text = "cannot get the configuration of the OpenID Connect provider";
+        let metadata = CoreProviderMetadata::discover(&self.issuer, &self.http)
+            .map_err(|error| failed(text, &error))?;
         let offers = |method| {
             metadata
                 .token_endpoint_auth_methods_supported()
@@ -334,10 +322,8 @@ impl Provider {
         let mut waiting = lock(&self.waiting);
         let own = waiting.iter().filter(|other| *other == address).count();
         if own >= MAX_WAITING_PER_ADDRESS || waiting.len() >= MAX_WAITING {
-            let error = CodedError::new(
-                ErrorCode::Busy,
-                "too many logins are waiting for the provider",
-            );
+            let text = "too many logins are waiting for the provider";
+            let error = CodedError::new(ErrorCode::Busy, text);
             return Err(error.with_fix("try again, or log in with a token"));
         }
         waiting.push(address.into());
@@ -395,10 +381,8 @@ impl SyncHttpClient for Http {
         };
         let (parts, mut body) = response.map_err(io::Error::other)?.into_parts();
         let body = body.with_config().limit(MAX_RESPONSE_BYTES).read_to_vec();
-        Ok(HttpResponse::from_parts(
-            parts,
-            body.map_err(io::Error::other)?,
-        ))
+        let body = body.map_err(io::Error::other)?;
+        Ok(HttpResponse::from_parts(parts, body))
     }
 }
 

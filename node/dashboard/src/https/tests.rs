@@ -30,6 +30,20 @@ fn open(sessions: &Sessions, identity: &str, now: Instant) -> Opened {
         .unwrap()
 }
 
+/// A site with a provider knows its origin.
+fn site(api: Router, provider: Option<Provider>) -> Arc<Site> {
+    Arc::new(Site {
+        api,
+        pipes: Pipes::new().0,
+        sessions: Sessions::default(),
+        cookies: Cookies::new(8443),
+        origin: provider.is_some().then(|| "https://localhost:8443".into()),
+        provider: provider.map(Arc::new),
+        exports: Arc::new(Semaphore::new(1)),
+        trusted_proxies: Vec::new(),
+    })
+}
+
 fn provider(issuer: &str) -> Option<Provider> {
     let options = OidcOptions {
         issuer: issuer.into(),
@@ -92,16 +106,7 @@ async fn an_oidc_session_does_not_pass_to_a_later_identity_of_its_user() {
         let user = json!({"name": "identity ann", "roles": [], "expires": expires});
         std::future::ready(user.to_string())
     };
-    let site = Arc::new(Site {
-        api: Router::new().route("/v1/whoami", get(who_am_i)),
-        pipes: Pipes::new().0,
-        sessions: Sessions::default(),
-        cookies: Cookies::new(8443),
-        origin: None,
-        provider: None,
-        exports: Arc::new(Semaphore::new(1)),
-        trusted_proxies: Vec::new(),
-    });
+    let site = site(Router::new().route("/v1/whoami", get(who_am_i)), None);
     let browser = Caller {
         name: "address".into(),
         source: "local".into(),
@@ -116,27 +121,20 @@ async fn an_oidc_session_does_not_pass_to_a_later_identity_of_its_user() {
     let opened = login::open(&site, &browser, user, route).await.unwrap();
     let secret = opened.session.auth.exchange(&opened.ticket).unwrap();
     let server = TowerToHyperService::new(router(site));
-    let open_console = || {
+    let cookie = format!("__Host-godwit-8443={}", opened.cookie);
+    let open_console = async || {
         let request = Request::get("/ui/console/web")
             .header(header::HOST, "node:8443")
-            .header(
-                header::COOKIE,
-                format!("__Host-godwit-8443={}", opened.cookie),
-            )
+            .header(header::COOKIE, &cookie)
             .header(header::AUTHORIZATION, format!("Bearer {secret}"));
-        server.call(request.body(Body::empty()).unwrap())
+        let response = server.call(request.body(Body::empty()).unwrap()).await;
+        response.unwrap().status()
     };
     // It is admitted, but is no WebSocket.
-    assert_eq!(
-        open_console().await.unwrap().status(),
-        StatusCode::UPGRADE_REQUIRED
-    );
+    assert_eq!(open_console().await, StatusCode::UPGRADE_REQUIRED);
     // The identity is revoked, deleted and created again.
     year.store(2041, Ordering::Relaxed);
-    assert_eq!(
-        open_console().await.unwrap().status(),
-        StatusCode::UNAUTHORIZED
-    );
+    assert_eq!(open_console().await, StatusCode::UNAUTHORIZED);
 }
 
 #[test]

@@ -2,10 +2,11 @@
 
 use std::fs::File;
 use std::io::{self, Read};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
 
+use godwit_system::udp::unspecified_like;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::timeout;
@@ -81,12 +82,8 @@ pub(super) async fn ask(
 }
 
 async fn ask_udp(server: SocketAddr, query: &[u8], question: &Question<'_>) -> io::Result<Vec<u8>> {
-    let any: IpAddr = match server {
-        SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-        SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-    };
     // A port of its own for each query, which nobody can guess, and answers of this server alone.
-    let socket = UdpSocket::bind((any, 0)).await?;
+    let socket = UdpSocket::bind(unspecified_like(server)).await?;
     socket.connect(server).await?;
     socket.send(query).await?;
     let mut answer = vec![0; MAX_ANSWER];

@@ -134,12 +134,8 @@ pub struct Forwarder {
 impl Forwarder {
     /// Starts to forward. A predecessor may still be using the same files.
     pub fn start(files: Files, relay: Relay, handover: Handover) -> io::Result<Self> {
-        let queues = files
-            .queues
-            .iter()
-            .map(File::try_clone)
-            .collect::<io::Result<_>>()?;
-        let mesh = Arc::new(Mesh::new(queues));
+        let queues = files.queues.iter().map(File::try_clone);
+        let mesh = Arc::new(Mesh::new(queues.collect::<io::Result<_>>()?));
         mesh.learn(Places::default().updated(handover.places));
         mesh.advertise(handover.router);
         let relay = receive_relayed(relay, &mesh)?;
@@ -151,11 +147,7 @@ impl Forwarder {
             }
             lanes.push(lane.spawn()?);
         }
-        let tunnels = handover
-            .tunnels
-            .into_iter()
-            .map(|(opened, _)| opened)
-            .collect();
+        let (tunnels, _): (_, Vec<_>) = handover.tunnels.into_iter().unzip();
         Ok(Self {
             mesh,
             files,
@@ -195,10 +187,8 @@ impl Forwarder {
             at: uptime(),
         });
         self.on_lanes(move |lane| {
-            lane.open(
-                id,
-                Link::new(id, &tunnel, lane.number, &LinkState::default()),
-            );
+            let link = Link::new(id, &tunnel, lane.number, &LinkState::default());
+            lane.open(id, link);
         })
         .map(drop)
     }

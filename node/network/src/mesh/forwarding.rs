@@ -268,7 +268,7 @@ pub(crate) mod tests {
         NodeId::from_bytes([number; 16])
     }
 
-    fn guest(number: u16, at: u8, homes: &[u8]) -> Placed {
+    pub(crate) fn guest(number: u16, at: u8, homes: &[u8]) -> Placed {
         Placed {
             mac: mac(number),
             address: address(Range::DEFAULT, mac(number)).unwrap(),
@@ -312,14 +312,10 @@ pub(crate) mod tests {
         from: (Ipv4Addr, u16),
         to: (Ipv4Addr, u16),
     ) -> [Vec<u8>; 2] {
-        let newer = tcp(
-            cards,
-            (ipv6(from.0).into(), from.1),
-            (ipv6(to.0).into(), to.1),
-        );
+        let packet = |source: IpAddr, target: IpAddr| tcp(cards, (source, from.1), (target, to.1));
         [
-            tcp(cards, (from.0.into(), from.1), (to.0.into(), to.1)),
-            newer,
+            packet(from.0.into(), to.0.into()),
+            packet(ipv6(from.0).into(), ipv6(to.0).into()),
         ]
     }
 
@@ -328,16 +324,11 @@ pub(crate) mod tests {
         let here = places(1);
         let ((five, at5), (six, at6), (seven, at7)) = (card(5), card(6), card(7));
         let gateway = here.gateway();
-        let unknown = mac(99);
+        let (unknown, (two, at2)) = (mac(99), host(2));
         for (addresses, from, to, expected) in [
             ((five, six), at6, at5, Outgoing::Send(vec![id(2)])),
             ((seven, six), at6, at7, Outgoing::Send(vec![id(3)])),
-            (
-                (host(2).0, six),
-                at6,
-                host(2).1,
-                Outgoing::Send(vec![id(2)]),
-            ),
+            ((two, six), at6, at2, Outgoing::Send(vec![id(2)])),
             ((five, gateway), OUTSIDE.0, at5, Outgoing::Send(vec![id(2)])),
             // Not this node's guest, another's address, and what is no guest's.
             ((five, seven), at7, at5, Outgoing::Nothing),
@@ -529,13 +520,8 @@ pub(crate) mod tests {
         let mut moving = guest(5, 1, &[1]);
         (moving.at, moving.next) = (vec![id(1), id(2)], Some(id(2)));
         let see = |here: u8| {
-            let Places { nodes, .. } = places(1);
-            Places::new(
-                Range::DEFAULT,
-                [id(here)].into(),
-                nodes,
-                vec![moving.clone(), guest(7, 3, &[])],
-            )
+            let guests = vec![moving.clone(), guest(7, 3, &[])];
+            Places::new(Range::DEFAULT, [id(here)].into(), places(1).nodes, guests)
         };
         let ((five, at5), (seven, at7)) = (card(5), card(7));
         let [mut frame, _] = both((five, seven), (at7, 1), (at5, 2));

@@ -313,6 +313,13 @@ pub(crate) mod tests {
         Frame::parse(frame).map(|frame| frame.content)
     }
 
+    fn packet(frame: &[u8]) -> Packet {
+        match content(frame) {
+            Some(Content::Packet(packet)) => packet,
+            other => panic!("{other:?} is no packet"),
+        }
+    }
+
     /// Puts a header of 16 bytes before the content of an IPv6 packet.
     pub(crate) fn behind(frame: &[u8], header: u8) -> Vec<u8> {
         let mut longer = frame.to_vec();
@@ -364,33 +371,22 @@ pub(crate) mod tests {
     fn messages_between_neighbours_are_found_behind_other_headers() {
         let message = |kind: u8| icmpv6((ONE, TWO), FROM6, TO6, &[&[kind][..], &[7; 23]].concat());
         let target = IpAddr::from([7; 16]);
+        let sender = FROM6.into();
+        let solicitation = Content::Solicitation { sender, target };
         for (kind, expected) in [
             (TYPE_ROUTER_SOLICITATION, Some(Content::RouterSolicitation)),
             (TYPE_ROUTER_ADVERTISEMENT, None),
-            (
-                TYPE_NEIGHBOR_SOLICITATION,
-                Some(Content::Solicitation {
-                    sender: FROM6.into(),
-                    target,
-                }),
-            ),
+            (TYPE_NEIGHBOR_SOLICITATION, Some(solicitation)),
             (TYPE_REDIRECT_MESSAGE, None),
         ] {
             for frame in [message(kind), behind(&behind(&message(kind), 60), 0)] {
                 assert_eq!(content(&frame), expected, "{kind}");
             }
         }
-        let claimed = |frame: &[u8]| match content(frame) {
-            Some(Content::Packet(packet)) => packet.claimed,
-            _ => None,
-        };
-        assert_eq!(
-            claimed(&behind(&message(TYPE_NEIGHBOR_ADVERTISEMENT), 60)),
-            Some(target)
-        );
-        assert_eq!(claimed(&message(128)), None);
-        let endless =
-            (0..=MAX_EXTENSIONS).fold(message(TYPE_NEIGHBOR_ADVERTISEMENT), |m, _| behind(&m, 60));
+        let advertisement = message(TYPE_NEIGHBOR_ADVERTISEMENT);
+        assert_eq!(packet(&behind(&advertisement, 60)).claimed, Some(target));
+        assert_eq!(packet(&message(128)).claimed, None);
+        let endless = (0..=MAX_EXTENSIONS).fold(advertisement, |m, _| behind(&m, 60));
         assert_eq!(content(&endless), None);
     }
 
@@ -432,16 +428,9 @@ pub(crate) mod tests {
     fn later_parts_of_a_packet_have_no_ports() {
         let mut part = tcp((ONE, TWO), (FROM, 1), (TO, 2));
         part[HEADER + ETHERNET + 7] = 1;
-        let part6 = behind(
-            &tcp((ONE, TWO), (FROM6.into(), 1), (TO6.into(), 2)),
-            IPV6_FRAG.0,
-        );
-        for part in [part, part6] {
-            let Some(Content::Packet(packet)) = content(&part) else {
-                panic!("no packet");
-            };
-            assert_eq!(packet.ports, None);
-        }
+        let whole6 = tcp((ONE, TWO), (FROM6.into(), 1), (TO6.into(), 2));
+        assert_eq!(packet(&part).ports, None);
+        assert_eq!(packet(&behind(&whole6, IPV6_FRAG.0)).ports, None);
     }
 
     #[test]
@@ -456,9 +445,7 @@ pub(crate) mod tests {
 
         let told = answer(&question, FROM6.into(), TO6.into(), TWO).unwrap();
         assert_eq!(told[HEADER..HEADER + 12], [ONE, TWO].concat());
-        let Some(Content::Packet(packet)) = content(&told) else {
-            panic!("no packet");
-        };
+        let packet = packet(&told);
         assert_eq!(packet.destination, IpAddr::from(FROM6));
         assert_eq!(packet.claimed, Some(TO6.into()));
         // With the checksum in it, the sum is that of nothing.

@@ -12,7 +12,7 @@
 //! A frame makes one hop: what comes from another node goes to this node's bridge or nowhere.
 
 mod flow;
-mod forwarding;
+pub(crate) mod forwarding;
 mod frame;
 mod holds;
 mod places;
@@ -206,6 +206,6 @@ impl Mesh {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

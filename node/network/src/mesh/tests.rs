@@ -117,13 +117,8 @@ fn solicitations_to_multicast_groups_allocate_no_state() {
     mesh.learn(places(1));
     let ((five, _), (six, at6)) = (card(5), card(6));
     for destination in [GROUP, [0x33, 0x33, 1, 2, 3, 4], five] {
-        let mut frame = about(
-            (destination, six),
-            (ipv6(at6), LINK_LOCAL),
-            true,
-            LINK_LOCAL,
-        );
-        mesh.route(&mut frame);
+        let addresses = (ipv6(at6), LINK_LOCAL);
+        mesh.route(&mut about((destination, six), addresses, true, LINK_LOCAL));
     }
     let taught: Vec<Mac> = lock(&mesh.taught).keys().copied().collect();
     assert_eq!(taught, [five]);

@@ -36,6 +36,19 @@ struct Packet {
 }
 
 impl Packet {
+    /// A plain datagram by IPv4.
+    fn udp(macs: [[u8; 6]; 2], addresses: [Ipv4Addr; 2], port: u16) -> Self {
+        Self {
+            macs,
+            addresses,
+            is_v6: false,
+            layout: Layout::Plain,
+            protocol: 17,
+            port,
+            flags: 0,
+        }
+    }
+
     fn frame(&self) -> Vec<u8> {
         let (protocol, [from, to]) = (self.protocol, self.addresses);
         let header = if self.is_v6 {
@@ -44,28 +57,19 @@ impl Packet {
                 Layout::Options => (60, vec![protocol, 0, 1, 4, 0, 0, 0, 0]),
                 Layout::Fragment(offset) => (44, vec![protocol, 0, 0, offset << 3 | 1, 0, 0, 0, 1]),
             };
-            [
-                &[0x86, 0xdd, 0x60, 0, 0, 0, 0, 40, next, 64][..],
-                &prefix6(from).octets(),
-                &prefix6(to).octets(),
-                &extension,
-            ]
-            .concat()
+            let start = [0x86, 0xdd, 0x60, 0, 0, 0, 0, 40, next, 64];
+            let [from, to] = [from, to].map(|address| prefix6(address).octets());
+            [&start[..], &from, &to, &extension].concat()
         } else {
             let (first, [more, offset], options) = match self.layout {
                 Layout::Plain => (0x45, [0x40, 0], vec![]),
                 Layout::Options => (0x46, [0, 0], vec![1; 4]),
                 Layout::Fragment(offset) => (0x45, [0x20, offset], vec![]),
             };
-            [
-                &[
-                    8, 0, first, 0, 0, 60, 0, 0, more, offset, 64, protocol, 0, 0,
-                ][..],
-                &from.octets(),
-                &to.octets(),
-                &options,
-            ]
-            .concat()
+            let start = [
+                8, 0, first, 0, 0, 60, 0, 0, more, offset, 64, protocol, 0, 0,
+            ];
+            [&start[..], &from.octets(), &to.octets(), &options].concat()
         };
         let mut payload = [0; 40];
         (payload[0], payload[13]) = (self.flags, self.flags);
@@ -119,11 +123,8 @@ impl Packet {
 }
 
 fn verdict(programs: &[Vec<Instruction>], frame: &[u8]) -> u32 {
-    assert!(
-        programs
-            .iter()
-            .all(|program| program.len() <= bpf::MAX_INSTRUCTIONS)
-    );
+    let fits = |program: &Vec<_>| program.len() <= bpf::MAX_INSTRUCTIONS;
+    assert!(programs.iter().all(fits));
     let mut verdicts = programs.iter().map(|program| bpf::run(program, frame).0);
     verdicts
         .find(|verdict| *verdict != CONTINUE)
@@ -243,15 +244,9 @@ fn a_packet_is_not_compared_with_every_source_address() {
             }));
             let program = groups::programs(&rules).next().unwrap();
             let costs = numbers.map(|number| {
-                let packet = Packet {
-                    macs: [mac(number), mac(5)],
-                    addresses: [ip(range, number), ip(range, 5)],
-                    is_v6,
-                    layout: Layout::Plain,
-                    protocol: 17,
-                    port: number,
-                    flags: 0,
-                };
+                let addresses = [ip(range, number), ip(range, 5)];
+                let mut packet = Packet::udp([mac(number), mac(5)], addresses, number);
+                packet.is_v6 = is_v6;
                 let (verdict, executed) = bpf::run(&program, &packet.frame());
                 assert_eq!(verdict, ACCEPT, "{packet:?}");
                 executed
@@ -272,18 +267,7 @@ fn a_project_sends_no_other_broadcasts_than_dhcp_and_gets_no_frames_of_others() 
     let [sources, destinations] = project.programs(mac(5));
     let [unicast, _] = Isolation::Unicast.programs(mac(5));
     let gateway = Range::DEFAULT.gateway();
-    let udp = |macs, port| {
-        Packet {
-            macs,
-            addresses: [gateway; 2],
-            is_v6: false,
-            layout: Layout::Plain,
-            protocol: 17,
-            port,
-            flags: 0,
-        }
-        .frame()
-    };
+    let udp = |macs, port| Packet::udp(macs, [gateway; 2], port).frame();
     let passes = |programs: &[_], frame: &[u8]| verdict(programs, frame) == CONTINUE;
     assert!(passes(&destinations, &udp([mac(5), [0xff; 6]], 67)));
     assert!(!passes(&destinations, &udp([mac(5), [0xff; 6]], 5353)));

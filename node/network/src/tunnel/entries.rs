@@ -104,11 +104,8 @@ pub(super) fn guests(places: &Places, cookies: &HashMap<NodeId, u64>) -> Guests 
         {
             put(&mut entry, guest::ROUTE, &cookie.to_le_bytes());
         }
-        let senders = vm
-            .at
-            .iter()
-            .chain(&vm.left)
-            .filter_map(|node| cookies.get(node));
+        let senders = vm.at.iter().chain(&vm.left);
+        let senders = senders.filter_map(|node| cookies.get(node));
         for (offset, cookie) in guest::SENDERS.into_iter().zip(senders) {
             put(&mut entry, offset, &cookie.to_le_bytes());
         }
@@ -158,21 +155,10 @@ mod tests {
         let [me, primary, standby] = [1, 2, 3].map(|byte| NodeId::from_bytes([byte; 16]));
         for (is_next_standby, route) in [(true, 2), (false, 0)] {
             let address = [10, 86, 0, 5];
-            let vm = Placed {
-                mac: crate::mac(5),
-                address: address.into(),
-                at: vec![primary],
-                next: Some(standby),
-                is_next_standby,
-                homes: vec![primary],
-                left: None,
-            };
-            let places = Places::new(
-                crate::Range::DEFAULT,
-                [me].into(),
-                [(standby, [10, 86, 255, 3].into())].into(),
-                vec![vm],
-            );
+            let mut vm = crate::mesh::forwarding::tests::guest(5, 2, &[2]);
+            (vm.next, vm.is_next_standby) = (Some(standby), is_next_standby);
+            let nodes = [(standby, [10, 86, 255, 3].into())].into();
+            let places = Places::new(crate::Range::DEFAULT, [me].into(), nodes, vec![vm]);
             let entry = guests(&places, &[(primary, 2), (standby, 3)].into())[&address];
             assert_eq!(entry[guest::ROUTE as usize], route);
             assert_eq!(

@@ -17,18 +17,18 @@ mod wireguard;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::os::fd::OwnedFd;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use godwit_proto::id::NodeId;
 use godwit_system::ebpf::{Map, load_classifier};
+use godwit_system::udp::path_mtu;
 use ring::hmac;
-use rustix::net::sockopt::{ip_mtu, ipv6_mtu};
 use serde::{Deserialize, Serialize};
 
-use crate::mesh::Places;
+use crate::mesh::{Places, lock};
 use crate::tap_filter::netlink::{Link, Stage};
 use crate::{BRIDGE, NetworkError, table};
 use devices::{Device, inner_address};
@@ -174,11 +174,8 @@ impl Tunnel {
         tunnel
             .update(places)
             .map_err(failed("update an eBPF map"))?;
-        attach(
-            VXLAN,
-            Stage::FROM_TUNNEL,
-            &load(&programs::from_tunnel(wiring))?,
-        )?;
+        let from_tunnel = load(&programs::from_tunnel(wiring))?;
+        attach(VXLAN, Stage::FROM_TUNNEL, &from_tunnel)?;
         devices::start_vxlan()?;
         // The program of an earlier daemon does not know the holds.
         if !places.holds.asked.is_empty() {
@@ -235,7 +232,8 @@ impl Tunnel {
     /// # Errors
     /// The offer is of another kind, or there is no route to `host`.
     pub fn connect(&self, node: NodeId, host: IpAddr, offer: Offer) -> Result<(), TunnelError> {
-        let mtu = path_mtu(host).map_err(failed("find a route to the node"))?;
+        let mtu =
+            path_mtu((host, VXLAN_PORT).into()).map_err(failed("find a route to the node"))?;
         let remote = match (&self.wireguard, offer.key) {
             (None, None) => host,
             (Some(wireguard), Some(key)) => {
@@ -246,11 +244,8 @@ impl Tunnel {
             }
             _ => return Err(TunnelError::Mismatch),
         };
-        let entry = entries::route(
-            offer.cookie,
-            remote,
-            entries::inner_mtu(host, mtu, self.is_encrypted()),
-        );
+        let mtu = entries::inner_mtu(host, mtu, self.is_encrypted());
+        let entry = entries::route(offer.cookie, remote, mtu);
         let mut known = lock(&self.known);
         if let Some(cookie) = known.cookies.get(&node)
             && known.routes.get(&node) != Some(&entry)
@@ -279,12 +274,8 @@ impl Tunnel {
     /// The bridge is gone, or the probes cannot be sent.
     pub fn probe(&self) -> Result<BTreeSet<NodeId>, TunnelError> {
         if let Some(wireguard) = &self.wireguard {
-            let wanted: BTreeSet<_> = lock(&self.known)
-                .cookies
-                .keys()
-                .copied()
-                .map(inner_address)
-                .collect();
+            let wanted =
+                BTreeSet::from_iter(lock(&self.known).cookies.keys().copied().map(inner_address));
             lock(wireguard)
                 .retain(|inner| wanted.contains(&inner))
                 .map_err(failed("remove a WireGuard peer"))?;
@@ -312,10 +303,8 @@ impl Tunnel {
                 break;
             }
             for (_, cookie, _) in &pending {
-                socket.send_to(
-                    &programs::probe(*cookie, mtu),
-                    (Ipv4Addr::LOCALHOST, VXLAN_PORT),
-                )?;
+                let probe = programs::probe(*cookie, mtu);
+                socket.send_to(&probe, (Ipv4Addr::LOCALHOST, VXLAN_PORT))?;
             }
             std::thread::sleep(Duration::from_millis(wait));
             pending.retain(|(_, cookie, before)| expiry(*cookie) <= *before);
@@ -402,25 +391,6 @@ fn device(name: &str) -> Result<Device, TunnelError> {
     Device::find(name).ok_or_else(|| failed("find an interface")(io::Error::other(name)))
 }
 
-fn path_mtu(host: IpAddr) -> io::Result<u32> {
-    let any: IpAddr = if host.is_ipv4() {
-        Ipv4Addr::UNSPECIFIED.into()
-    } else {
-        Ipv6Addr::UNSPECIFIED.into()
-    };
-    let socket = UdpSocket::bind((any, 0))?;
-    socket.connect((host, VXLAN_PORT))?;
-    Ok(if host.is_ipv4() {
-        ip_mtu(&socket)?
-    } else {
-        ipv6_mtu(&socket)?
-    })
-}
-
 fn failed(operation: &'static str) -> impl Fn(io::Error) -> TunnelError {
     move |error| TunnelError::Kernel { operation, error }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

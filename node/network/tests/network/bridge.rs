@@ -1,33 +1,37 @@
 //! What the host has after a network is opened, opened again, refused and closed.
 
 use std::net::{SocketAddr, SocketAddrV6, TcpListener, TcpStream};
+use std::sync::Arc;
 use std::time::Duration;
 
-use godwit_network::{FirewallWatch, NatNetwork, NetworkError, Protocol, Publish};
+use godwit_network::{Config, FirewallWatch, NatNetwork, NetworkError, Protocol, Publish};
 use godwit_testkit::until;
 use socket2::{Domain, Socket, Type};
 
-use crate::world::{GUEST, HOST, Known, OUTSIDE, World, guest_address};
+use crate::world::{GUEST, HOST, OUTSIDE, Web, World, guest_address, web_port};
 
 /// All that a network may change.
 const STATE: &str = "ip -o link show; ip rule show; ip -6 rule show; ip route show table all | grep -v fe80 || true; ip address show dev eth0 scope global; nft list ruleset
     cat /proc/sys/net/ipv4/conf/*/forwarding /proc/sys/net/ipv6/conf/*/forwarding
     cat /proc/sys/net/ipv6/conf/*/force_forwarding 2>/dev/null || true";
 
+/// Runs `script` on the host, after which the network must fail to open, and change nothing.
+fn refused_after(world: &World, script: &str) -> NetworkError {
+    world.host.sh(script);
+    let before = world.host.sh(STATE);
+    let error = world.open_network().unwrap_err();
+    assert_eq!(world.host.sh(STATE), before);
+    error
+}
+
 #[test]
 fn a_network_is_opened_twice_and_leaves_nothing() {
     let Some(world) = World::new() else { return };
     let before = world.host.sh(STATE);
-    let publish = Publish {
-        protocol: Protocol::Tcp,
-        host_port: 8080,
-        guest: guest_address().into(),
-        guest_port: 80,
-    };
     let first = world.host.run(|| {
         let network = NatNetwork::open(world.config()).unwrap();
         assert!(network.warnings().is_empty(), "{:?}", network.warnings());
-        assert_eq!(network.publish(&[publish]).unwrap(), []);
+        assert_eq!(network.publish(&[web_port()]).unwrap(), []);
         network
     });
     drop(first);
@@ -39,9 +43,8 @@ fn a_network_is_opened_twice_and_leaves_nothing() {
 
     world.open_network().unwrap();
     assert_eq!(world.host.sh(STATE), opened);
-    world
-        .host
-        .run(|| NatNetwork::close(&world.config()).unwrap());
+    let close = || NatNetwork::close(&world.config()).unwrap();
+    world.host.run(close);
     assert_eq!(world.host.sh(STATE), before);
 }
 
@@ -49,23 +52,18 @@ fn a_network_is_opened_twice_and_leaves_nothing() {
 fn the_host_keeps_a_default_route_from_a_router_advertisement() {
     let Some(world) = World::new() else { return };
     let accept_ra = "/proc/sys/net/ipv6/conf/eth0/accept_ra";
-    world
-        .host
-        .sh(&format!("ip -6 route delete default; echo 1 > {accept_ra}"));
-    world.outside.sh("ip address add fe80::2/64 dev eth0 nodad");
-    let index = world.outside.sh("cat /sys/class/net/eth0/ifindex");
+    let (host, outside) = (&world.host, &world.outside);
+    host.sh(&format!("ip -6 route delete default; echo 1 > {accept_ra}"));
+    outside.sh("ip address add fe80::2/64 dev eth0 nodad");
+    let index = outside.sh("cat /sys/class/net/eth0/ifindex");
     let all_nodes = "ff02::1".parse().unwrap();
     let all_nodes = SocketAddrV6::new(all_nodes, 0, 0, index.trim().parse().unwrap());
     // RFC 4861, section 4.2: a router with a lifetime of 2048 s. The kernel adds the checksum.
     let advertisement = [134, 0, 0, 0, 64, 0, 8, 0, 0, 0, 0, 0, 0, 0, 0, 0];
-    let router = world
-        .outside
-        .run(|| Socket::new(Domain::IPV6, Type::RAW, Some(socket2::Protocol::ICMPV6)).unwrap());
+    let protocol = Some(socket2::Protocol::ICMPV6);
+    let router = outside.run(|| Socket::new(Domain::IPV6, Type::RAW, protocol).unwrap());
     router.set_multicast_hops_v6(255).unwrap();
-    let has_route = || {
-        let routes = world.host.sh("ip -6 route show default");
-        routes.contains("proto ra")
-    };
+    let has_route = || host.sh("ip -6 route show default").contains("proto ra");
     until("the host accepts router advertisements", || {
         // Sending fails until the link is up.
         let _ = router.send_to(&advertisement, &all_nodes.into());
@@ -76,7 +74,7 @@ fn the_host_keeps_a_default_route_from_a_router_advertisement() {
     world.open_network().unwrap();
     assert!(has_route());
     let settings = format!("cat {accept_ra} /proc/sys/net/ipv6/conf/godwit0/forwarding");
-    assert_eq!(world.host.sh(&settings), "1\n1\n");
+    assert_eq!(host.sh(&settings), "1\n1\n");
 }
 
 #[test]
@@ -140,13 +138,8 @@ fn a_bridge_with_a_tap_stays_and_is_taken_up_again() {
 fn what_fails_halfway_leaves_nothing() {
     let Some(world) = World::new() else { return };
     // The table can be written, and then the bridge cannot be created.
-    world
-        .host
-        .sh("ip link property add dev eth0 altname godwit0");
-    let before = world.host.sh(STATE);
-    let error = world.open_network().unwrap_err();
+    let error = refused_after(&world, "ip link property add dev eth0 altname godwit0");
     assert!(matches!(&error, NetworkError::Refused { .. }), "{error}");
-    assert_eq!(world.host.sh(STATE), before);
 }
 
 #[test]
@@ -191,7 +184,7 @@ fn servers_are_right_until_the_host_changes() {
     drop(servers);
     let servers = world.host.run(|| {
         let _in_runtime = runtime.enter();
-        again().serve(Known::web())
+        again().serve(Arc::new(Web))
     });
     assert!(servers.failures().is_empty(), "{:?}", servers.failures());
 
@@ -202,7 +195,7 @@ fn servers_are_right_until_the_host_changes() {
         // The runtime closes the sockets of what was dropped a moment later.
         let bind = || std::net::UdpSocket::bind("0.0.0.0:53");
         let _other = until("the port is free", bind);
-        again().serve(Known::web())
+        again().serve(Arc::new(Web))
     });
     let [failure] = servers.failures() else {
         panic!("{:?}", servers.failures());
@@ -227,14 +220,11 @@ fn a_range_that_the_host_uses_is_refused_with_a_free_one() {
             "blackhole",
         ),
     ] {
-        world.host.sh(script);
-        let before = world.host.sh(STATE);
-        let error = world.open_network().unwrap_err();
+        let error = refused_after(&world, script);
         assert!(matches!(&error, NetworkError::Overlap { .. }), "{error}");
         let text = error.coded().to_string();
         assert!(text.contains(interface), "{text}");
         assert!(text.contains("--bridge"), "{text}");
-        assert_eq!(world.host.sh(STATE), before);
     }
 }
 
@@ -247,17 +237,11 @@ fn two_clusters_share_a_host_but_no_names() {
     other.range = "10.87.0.0/16".parse().unwrap();
     world.host.run(|| {
         NatNetwork::open(world.config()).unwrap();
-        let refused = NatNetwork::open(other.clone()).unwrap_err();
-        assert_eq!(
-            refused.to_string(),
-            "interface godwit0 already exists and belongs to this-cluster"
-        );
+        let refusal = |config: &Config| NatNetwork::open(config.clone()).unwrap_err().to_string();
+        let taken = |part| format!("{part} already exists and belongs to this-cluster");
+        assert_eq!(refusal(&other), taken("interface godwit0"));
         other.bridge = "godwit1".into();
-        let refused = NatNetwork::open(other.clone()).unwrap_err();
-        assert_eq!(
-            refused.to_string(),
-            "firewall table godwit already exists and belongs to this-cluster"
-        );
+        assert_eq!(refusal(&other), taken("firewall table godwit"));
         other.table = "godwit1".into();
         NatNetwork::open(other.clone()).unwrap();
         NatNetwork::close(&world.config()).unwrap();
@@ -275,11 +259,8 @@ fn what_belongs_to_other_programs_is_left_alone() {
         ("ip link add godwit0 type bridge", "ip link delete godwit0"),
         ("nft add table inet godwit", "nft delete table inet godwit"),
     ] {
-        world.host.sh(make);
-        let before = world.host.sh(STATE);
-        let error = world.open_network().unwrap_err();
+        let error = refused_after(&world, make);
         assert!(error.to_string().ends_with("another program"), "{error}");
-        assert_eq!(world.host.sh(STATE), before);
         world.host.sh(remove);
     }
 }
@@ -311,8 +292,8 @@ fn ports_that_the_host_uses_stay_the_host_s() {
         let port = |protocol, host_port| Publish {
             protocol,
             host_port,
-            guest: guest_address().into(),
             guest_port: GUEST,
+            ..web_port()
         };
         let (ssh, dns) = (port(Protocol::Tcp, 22), port(Protocol::Udp, 22));
         let six = Publish {

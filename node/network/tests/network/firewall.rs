@@ -11,8 +11,9 @@ use godwit_network::tap_filter::{
 };
 use godwit_network::{BRIDGE, Range, address, mac, prefix6};
 use godwit_proto::cluster::Traffic;
+use godwit_testkit::until;
 
-use crate::guests::{ask_udp, dhcp, dhcp_client, message, query, receive};
+use crate::guests::{ask_gateway, dhcp, dhcp_client, message, receive};
 use crate::world::{Namespace, OUTSIDE, STRANGER, World, say_skipped};
 
 /// How long to wait for a packet that must arrive, and for one that must not.
@@ -32,11 +33,8 @@ fn subnet() -> Subnet {
 }
 
 fn apply(host: &Namespace, number: u16, policy: &Policy) {
-    host.run(|| {
-        policy
-            .apply(&format!("tap{number}"), mac(number), None)
-            .unwrap();
-    });
+    let tap = format!("tap{number}");
+    host.run(|| policy.apply(&tap, mac(number), None).unwrap());
 }
 
 fn project(members: impl IntoIterator<Item = u16>) -> Policy {
@@ -63,28 +61,17 @@ fn unrelated(
     count: u32,
     traffic: fn(u16, u16) -> Traffic,
 ) -> impl Iterator<Item = (Source, Traffic)> {
-    (0..count).map(move |index| {
-        (
-            Source::Block(Ipv4Addr::from_bits(0x0a01_0000 + index).into(), 32),
-            traffic(5000, 5001),
-        )
-    })
+    let source = |index: u32| Source::Block(Ipv4Addr::from_bits(0x0a01_0000 + index).into(), 32);
+    (0..count).map(move |index| (source(index), traffic(5000, 5001)))
 }
 
 /// Checks whether a datagram, large enough for three fragments, arrives in one direction.
 #[track_caller]
 fn check(from: &Namespace, to: &Namespace, address: IpAddr, port: u16, expected: bool) {
     let [server, client] = [(to, port), (from, 0)].map(|(at, port)| {
-        at.run(|| {
-            // A socket of an earlier check stays bound while another test starts a process.
-            let deadline = Instant::now() + PATIENCE;
-            loop {
-                match UdpSocket::bind((Ipv6Addr::UNSPECIFIED, port)) {
-                    Ok(socket) => return socket,
-                    Err(error) => assert!(Instant::now() < deadline, "{error}"),
-                }
-            }
-        })
+        // A socket of an earlier check stays bound while another test starts a process.
+        let bind = || UdpSocket::bind((Ipv6Addr::UNSPECIFIED, port));
+        at.run(|| until("the port is free", bind))
     });
     server.set_read_timeout(Some(SILENCE)).unwrap();
     let deadline = Instant::now() + PATIENCE;
@@ -139,10 +126,7 @@ fn projects_reach_neither_each_other_nor_default_even_through_the_gateway() {
     for ip in ips(10) {
         check(host, &red, ip, 7, true);
     }
-    assert!(
-        red.run(|| ask_udp(Range::DEFAULT.gateway().into(), &query("web")))
-            .is_some()
-    );
+    assert!(ask_gateway(&red, "web").is_some());
 
     red.sh("ip route add 10.86.0.13 via 10.86.0.1");
     default.sh("ip route add 10.86.0.10 via 10.86.0.1");
@@ -168,15 +152,8 @@ fn a_filtered_vm_gets_its_lease_and_dns_knows_who_asks() {
     assert!(dhcp(&client, mac(5), &[53, 1, 1]).is_some());
     world.configure_guest();
     let stranger = world.host.attach(BRIDGE, STRANGER.octets()[3].into());
-    let ask = || {
-        ask_udp(
-            Range::DEFAULT.gateway().into(),
-            &query("web.godwit.internal"),
-        )
-        .unwrap()[3]
-            & 0xf
-    };
-    assert_eq!([world.guest.run(ask), stranger.run(ask)], [0, 3]);
+    let code = |from: &Namespace| ask_gateway(from, "web.godwit.internal").unwrap()[3] & 0xf;
+    assert_eq!([code(&world.guest), code(&stranger)], [0, 3]);
 }
 
 #[test]
@@ -218,11 +195,8 @@ fn a_security_group_admits_only_its_rules_and_keeps_established_connections() {
         (Source::Block(ips(12)[1], 64), Traffic::Udp(53, 53)),
     ];
     // The rule for `friend` is in the last of several programs, which the second policy must remove.
-    apply(
-        host,
-        10,
-        &allowing(unrelated(1000, Traffic::Tcp).chain(rules)),
-    );
+    let rules = unrelated(1000, Traffic::Tcp).chain(rules);
+    apply(host, 10, &allowing(rules));
     for ip in ips(10) {
         connect(&friend, ip, PATIENCE).unwrap();
         connect(host, ip, PATIENCE).unwrap();
@@ -257,11 +231,8 @@ fn the_kernel_takes_the_largest_security_groups_on_a_tap_from_a_version_without_
         assert!(!remove_old_filter("tap11").unwrap());
     });
     let last = (Source::Block(ips(11)[0], 32), Traffic::Udp(7, 7));
-    apply(
-        host,
-        10,
-        &allowing(unrelated(19_999, Traffic::Udp).chain([last])),
-    );
+    let rules = unrelated(19_999, Traffic::Udp).chain([last]);
+    apply(host, 10, &allowing(rules));
     check(&client, &server, ips(10)[0], 7, true);
     check(&client, &server, ips(10)[0], 8, false);
 }
@@ -291,14 +262,9 @@ fn a_vlan_has_its_tag_on_the_bridge_and_a_guest_cannot_leave_it() {
         check(&inner, &server, ips(10)[0], 7, expected);
     }
     apply(host, 11, &vlan(Some(20)));
-    apply(
-        host,
-        10,
-        &Policy {
-            vlan: Some(20),
-            ..allowing([(Source::Any, Traffic::Udp(7, 7))])
-        },
-    );
+    let mut filtered = allowing([(Source::Any, Traffic::Udp(7, 7))]);
+    filtered.vlan = Some(20);
+    apply(host, 10, &filtered);
     check(&peer, &server, ips(10)[0], 7, true);
     check(&peer, &server, ips(10)[0], 8, false);
 }
@@ -317,14 +283,10 @@ fn a_nat_network_leaves_the_vms_on_a_bridged_uplink_alone() {
     server.sh("ip address add 203.0.113.20/24 dev eth0");
     client.sh("ip address add 203.0.113.21/24 dev eth0");
     let _network = world.open();
-    assert!(
-        host.sh("nft list set inet godwit godwit_guarded4")
-            .contains("br0")
-    );
-    if !host
-        .try_sh("echo 1 > /proc/sys/net/bridge/bridge-nf-call-iptables")
-        .0
-    {
+    let guarded = host.sh("nft list set inet godwit godwit_guarded4");
+    assert!(guarded.contains("br0"));
+    let filter_bridges = "echo 1 > /proc/sys/net/bridge/bridge-nf-call-iptables";
+    if !host.try_sh(filter_bridges).0 {
         return say_skipped("needs br_netfilter");
     }
     check(&client, &server, [203, 0, 113, 20].into(), 7, true);
@@ -341,26 +303,12 @@ fn throughput_with_100_rules() {
     let [to, from] = [10, 11].map(|number| ips(number)[0]);
     let own = [Traffic::Tcp(5000, 5000), Traffic::Udp(5000, 5000)]
         .map(|traffic| (Source::Block(from, 32), traffic));
-    let policies = [
-        Policy::default(),
-        allowing(
-            unrelated(49, Traffic::Tcp)
-                .chain(unrelated(49, Traffic::Udp))
-                .chain(own),
-        ),
-    ];
-    let (listener, sink) = server.run(|| {
-        (
-            TcpListener::bind((to, 5000)).unwrap(),
-            UdpSocket::bind((to, 5000)).unwrap(),
-        )
-    });
-    let (mut stream, socket) = client.run(|| {
-        (
-            TcpStream::connect((to, 5000)).unwrap(),
-            UdpSocket::bind((from, 0)).unwrap(),
-        )
-    });
+    let others = unrelated(49, Traffic::Tcp).chain(unrelated(49, Traffic::Udp));
+    let policies = [Policy::default(), allowing(others.chain(own))];
+    let listener = server.run(|| TcpListener::bind((to, 5000)).unwrap());
+    let sink = server.run(|| UdpSocket::bind((to, 5000)).unwrap());
+    let mut stream = client.run(|| TcpStream::connect((to, 5000)).unwrap());
+    let socket = client.run(|| UdpSocket::bind((from, 0)).unwrap());
     stream.set_nodelay(true).unwrap();
     let (mut accepted, _) = listener.accept().unwrap();
     let mut buffer = vec![0; 1 << 15];

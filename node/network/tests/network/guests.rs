@@ -7,12 +7,12 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use godwit_network::{Protocol, Publish, mac, prefix6};
+use godwit_network::{mac, prefix6};
 use socket2::{Domain, Socket, Type};
 use tokio::io::AsyncWriteExt;
 use tokio::runtime::Runtime;
 
-use crate::world::{GUEST, HOST, Namespace, OUTSIDE, World, guest_address, say_skipped};
+use crate::world::{GUEST, HOST, Namespace, OUTSIDE, World, guest_address, say_skipped, web_port};
 
 const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 86, 0, 1);
 /// What the resolver outside answers to everything.
@@ -101,14 +101,8 @@ fn a_dhcp_reply_has_a_complete_checksum_and_a_search_domain() {
     let Some(world) = World::new() else { return };
     let _network = world.open();
     // Like FreeBSD's client, a raw socket sees the packet without the kernel's offload flags.
-    let raw = || {
-        socket_with(
-            AddressFamily::INET,
-            SocketType::RAW,
-            SocketFlags::CLOEXEC,
-            Some(ipproto::UDP),
-        )
-    };
+    let (family, flags) = (AddressFamily::INET, SocketFlags::CLOEXEC);
+    let raw = || socket_with(family, SocketType::RAW, flags, Some(ipproto::UDP));
     let raw = UdpSocket::from(world.guest.run(raw).unwrap());
     let client = dhcp_client(&world.guest, Ipv4Addr::UNSPECIFIED);
     let (_, options) = dhcp(&client, mac(GUEST), &[53, 1, 1]).unwrap();
@@ -213,6 +207,11 @@ pub(crate) fn ask_udp(server: IpAddr, query: &[u8]) -> Option<Vec<u8>> {
     receive(&socket).map(|(answer, _)| answer)
 }
 
+/// Asks the gateway for the address of a name, over UDP.
+pub(crate) fn ask_gateway(from: &Namespace, name: &str) -> Option<Vec<u8>> {
+    from.run(|| ask_udp(GATEWAY.into(), &query(name)))
+}
+
 fn ask_tcp(server: IpAddr, query: &[u8]) -> Vec<u8> {
     let mut stream = TcpStream::connect_timeout(&(server, 53).into(), PATIENCE).unwrap();
     stream.set_read_timeout(Some(PATIENCE)).unwrap();
@@ -228,11 +227,8 @@ fn ask_tcp(server: IpAddr, query: &[u8]) -> Vec<u8> {
 /// A resolver that has the same answer to every query, over UDP.
 fn resolver(outside: &Namespace) -> Runtime {
     let runtime = outside.runtime();
-    let socket = outside.run(|| {
-        let socket = UdpSocket::bind((OUTSIDE, 53)).unwrap();
-        socket.set_nonblocking(true).unwrap();
-        socket
-    });
+    let socket = outside.run(|| UdpSocket::bind((OUTSIDE, 53)).unwrap());
+    socket.set_nonblocking(true).unwrap();
     runtime.spawn(async move {
         let socket = tokio::net::UdpSocket::from_std(socket).unwrap();
         let mut message = [0; 1500];
@@ -283,10 +279,8 @@ fn a_guest_resolves_guests_and_everything_else() {
         assert_eq!(outcome(&answer), (2, None));
     });
     // The server is for guests alone.
-    world
-        .outside
-        .sh("ip route add 10.86.0.0/16 via 203.0.113.10");
-    assert_eq!(world.outside.run(|| ask_udp(gateway, &query("web"))), None);
+    route_by_host(&world, "10.86.0.0/16");
+    assert_eq!(ask_gateway(&world.outside, "web"), None);
 }
 
 #[test]
@@ -313,14 +307,17 @@ fn a_guest_has_names_and_a_way_out_by_ipv6() {
     assert_eq!(told(&world.guest, outside).unwrap(), "2001:db8::10");
 }
 
+/// Has the server outside send its packets for `block` to the host.
+fn route_by_host(world: &World, block: &str) {
+    let script = format!("ip route add {block} via {HOST}");
+    world.outside.sh(&script);
+}
+
 /// A server that tells each client its address.
 pub(crate) fn tell(place: &Namespace, address: SocketAddr) -> Runtime {
     let runtime = place.runtime();
-    let listener = place.run(|| {
-        let listener = TcpListener::bind(address).unwrap();
-        listener.set_nonblocking(true).unwrap();
-        listener
-    });
+    let listener = place.run(|| TcpListener::bind(address).unwrap());
+    listener.set_nonblocking(true).unwrap();
     runtime.spawn(async move {
         let listener = tokio::net::TcpListener::from_std(listener).unwrap();
         loop {
@@ -355,13 +352,8 @@ fn a_guest_reaches_the_outside_and_is_reached_by_published_ports_alone() {
     let _web = tell(&world.guest, inside);
     let published = SocketAddr::from((HOST, 8080));
     assert_eq!(told(&world.outside, published), None);
-    let publish = Publish {
-        protocol: Protocol::Tcp,
-        host_port: 8080,
-        guest: guest_address().into(),
-        guest_port: 80,
-    };
-    assert_eq!(world.host.run(|| network.publish(&[publish]).unwrap()), []);
+    let publish = || network.publish(&[web_port()]).unwrap();
+    assert_eq!(world.host.run(publish), []);
     let neighbour = world.neighbour();
     // The guest sees who comes, but for neighbours and the host's loopback address.
     for (client, address, expected) in [
@@ -370,15 +362,10 @@ fn a_guest_reaches_the_outside_and_is_reached_by_published_ports_alone() {
         (&world.host, ([127, 0, 0, 1], 8080).into(), GATEWAY),
         (&neighbour, published, GATEWAY),
     ] {
-        assert_eq!(
-            told(client, address),
-            Some(expected.to_string()),
-            "{address}"
-        );
+        let seen = told(client, address);
+        assert_eq!(seen, Some(expected.to_string()), "{address}");
     }
-    world
-        .outside
-        .sh("ip route add 10.86.0.0/16 via 203.0.113.10");
+    route_by_host(&world, "10.86.0.0/16");
     assert_eq!(told(&world.outside, inside), None, "not published");
 
     // Where bridges do not ask the firewall, a guest reaches its own port as well.
@@ -401,9 +388,7 @@ fn guests_reach_the_host_s_other_networks_and_nobody_else_does() {
     let _server = tell(&other, server);
     assert_eq!(told(&world.guest, server).unwrap(), "192.0.2.1");
 
-    world
-        .outside
-        .sh("ip route add 192.0.2.0/24 via 203.0.113.10");
+    route_by_host(&world, "192.0.2.0/24");
     assert_eq!(told(&world.outside, server), None);
     // It is the table that stops them.
     world.host.sh("nft flush chain inet godwit forwarded");

@@ -23,27 +23,15 @@ fn a_bridge_is_reported_exactly_while_the_kernel_blocks_it_and_the_fix_works() {
     let connects =
         |ms| client.run(|| TcpStream::connect_timeout(&to, Duration::from_millis(ms)).is_ok());
     let blocked = || host.run(|| HostFirewall::read().unwrap().on_bridge("br0", false));
+    let only_replies = "policy drop; ct state established,related accept";
+    let only_services = "icmp type echo-request accept; tcp dport 22 accept; drop";
+    let some_dropped = "ip saddr 192.0.2.1 drop; ct state invalid drop";
     for (sysctl, option, rules, is_blocked) in [
         (0, 0, "policy drop", false),
         (0, 1, "policy drop", true),
-        (
-            1,
-            0,
-            "policy drop; ct state established,related accept",
-            true,
-        ),
-        (
-            1,
-            0,
-            "icmp type echo-request accept; tcp dport 22 accept; drop",
-            true,
-        ),
-        (
-            1,
-            0,
-            "ip saddr 192.0.2.1 drop; ct state invalid drop",
-            false,
-        ),
+        (1, 0, only_replies, true),
+        (1, 0, only_services, true),
+        (1, 0, some_dropped, false),
         (1, 0, "iifname vmap { br0 : goto open }; drop", false),
         (1, 0, "iifname != { br0, br1 } jump open; drop", true),
     ] {

@@ -52,14 +52,11 @@ fn a_frame_that_bypasses_the_bridge_does_not_bypass_isolation() {
     let Some(world) = World::new() else { return };
     let _network = world.open();
     world.configure_guest();
-    world
-        .host
-        .sh("echo 0 | tee /proc/sys/net/ipv4/conf/*/rp_filter");
-    world
-        .guest
-        .sh("ip neighbour replace 10.86.0.1 lladdr 01:80:c2:00:00:0e dev eth0");
+    let (host, guest) = (&world.host, &world.guest);
+    host.sh("echo 0 | tee /proc/sys/net/ipv4/conf/*/rp_filter");
+    guest.sh("ip neighbour replace 10.86.0.1 lladdr 01:80:c2:00:00:0e dev eth0");
     let [service, client] =
-        [&world.host, &world.guest].map(|at| at.run(|| UdpSocket::bind("0.0.0.0:111").unwrap()));
+        [host, guest].map(|at| at.run(|| UdpSocket::bind("0.0.0.0:111").unwrap()));
     let arrives = || {
         client.send_to(b"hello", "10.86.0.1:111").unwrap();
         receive(&service).is_some()

@@ -8,5 +8,6 @@ mod firewall;
 mod guests;
 mod host_firewall;
 mod isolation;
+mod namespace;
 mod tunnel;
 mod world;

@@ -13,6 +13,7 @@ use godwit_network::{
 };
 use godwit_proto::id::NodeId;
 
+use crate::namespace::mac_text;
 use crate::world::{Namespace, say_skipped};
 
 const PORT: &str = "port";
@@ -46,11 +47,8 @@ fn ip6(index: usize) -> Ipv6Addr {
 }
 
 fn places(here: usize, members: &[usize], vms: [Placed; 3]) -> Places {
-    let nodes = nodes(
-        Range::DEFAULT,
-        members.iter().copied().map(node),
-        &BTreeSet::new(),
-    );
+    let members = members.iter().copied().map(node);
+    let nodes = nodes(Range::DEFAULT, members, &BTreeSet::new());
     Places::new(Range::DEFAULT, [node(here)].into(), nodes, vms.into())
 }
 
@@ -69,20 +67,16 @@ struct Pair {
 
 impl Pair {
     fn new(is_encrypted: bool) -> Option<Self> {
-        let kind = if is_encrypted {
-            "wireguard"
-        } else {
-            "vxlan external"
+        let (kind, lack) = match is_encrypted {
+            true => ("wireguard", "the kernel has no WireGuard"),
+            false => ("vxlan external", "needs root, ip, nft and VXLAN"),
         };
         let check = format!("nft -v && ip link add check type {kind}");
         let checked = std::process::Command::new("unshare")
             .args(["--net", "sh", "-c", &check])
             .output();
         if !checked.is_ok_and(|output| output.status.success()) {
-            say_skipped(match is_encrypted {
-                true => "the kernel has no WireGuard",
-                false => "needs root, ip, nft and VXLAN",
-            });
+            say_skipped(lack);
             return None;
         }
         let hosts = ["a", "b"].map(Namespace::new);
@@ -104,7 +98,7 @@ impl Pair {
                  ip link set unused arp off up; ip link set tap{} mtu 1500",
                 5 + index
             ));
-            let mac = other.mac.map(|byte| format!("{byte:02x}")).join(":");
+            let mac = mac_text(other.mac);
             guest.sh(&format!(
                 "ip link set eth0 mtu 1500
                  for a in {} {}; do ip neighbour replace $a lladdr {mac} dev eth0; done",
@@ -128,11 +122,8 @@ impl Pair {
     fn connect(&self) {
         for (one, other) in [(0, 1), (1, 0)] {
             let offer = self.tunnels[other].offer(node(one));
-            self.hosts[one].run(|| {
-                self.tunnels[one]
-                    .connect(node(other), host_ip(other), offer)
-                    .unwrap();
-            });
+            let connect = || self.tunnels[one].connect(node(other), host_ip(other), offer);
+            self.hosts[one].run(connect).unwrap();
         }
         for index in [0, 1] {
             assert!((0..50).any(|_| self.probe(index)), "no probe returns");
@@ -146,11 +137,8 @@ impl Pair {
     }
 
     fn learn(&self, index: usize, members: &[usize], vms: [Placed; 3]) {
-        self.hosts[index].run(|| {
-            self.tunnels[index]
-                .learn(&places(index, members, vms))
-                .unwrap();
-        });
+        let places = places(index, members, vms);
+        self.hosts[index].run(|| self.tunnels[index].learn(&places).unwrap());
     }
 
     /// Sends a full-size datagram from the first VM to the second.
@@ -175,12 +163,8 @@ impl Pair {
 
     /// Sends the second host an unencrypted VXLAN packet, in the name of the VM `source`.
     fn forge(&self, from: &Namespace, cookie: u64, source: usize) {
-        let mut packet = [
-            &b"\x08\0\0\0gwt\0RT"[..],
-            &cookie.to_le_bytes(),
-            &[0, 0, 8, 0],
-        ]
-        .concat();
+        let cookie = cookie.to_le_bytes();
+        let mut packet = [&b"\x08\0\0\0gwt\0RT"[..], &cookie, &[0, 0, 8, 0]].concat();
         PacketBuilder::ipv4(vm(source).address.octets(), vm(1).address.octets(), 64)
             .udp(7, 7)
             .write_to_vec(&mut packet, b"forged")
@@ -222,18 +206,9 @@ fn the_tunnel_carries_traffic_only_while_full_size_probes_return() {
         pair.connect();
 
         // Frames for a migrating VM are left to the forwarder.
-        pair.learn(
-            0,
-            &ALL,
-            [
-                vm(0),
-                Placed {
-                    next: Some(node(2)),
-                    ..vm(1)
-                },
-                vm(2),
-            ],
-        );
+        let mut vms = ALL.map(vm);
+        vms[1].next = Some(node(2));
+        pair.learn(0, &ALL, vms);
         pair.send(false);
         pair.learn(0, &ALL, ALL.map(vm));
 

@@ -1,20 +1,16 @@
 //! Hosts in network namespaces: one with guests, a server outside, and a guest. They are gone when a test ends, also
 //! when it fails.
 
-use std::collections::HashMap;
-use std::fs::File;
 use std::net::{IpAddr, Ipv4Addr};
-use std::os::fd::AsFd;
-use std::process::Command;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
-use std::thread;
 
 use godwit_network::{
-    Config, Lease, Leases, NatNetwork, NetworkError, Range, Servers, address, mac,
+    Config, Lease, Leases, NatNetwork, NetworkError, Protocol, Publish, Range, Servers, address,
+    mac,
 };
-use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tokio::runtime::{Builder, Runtime};
+
+use crate::namespace::{self, mac_text};
 
 /// The guest's number in the range.
 pub(crate) const GUEST: u16 = 5;
@@ -24,39 +20,10 @@ pub(crate) const OUTSIDE: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 2);
 /// A guest that may not know the names of others.
 pub(crate) const STRANGER: Ipv4Addr = Ipv4Addr::new(10, 86, 0, 7);
 
+pub(crate) use crate::namespace::Namespace;
 pub(crate) use godwit_testkit::say_skipped;
 
-static NEXT: AtomicU32 = AtomicU32::new(0);
-
-/// A network namespace.
-pub(crate) struct Namespace {
-    pub(crate) name: String,
-}
-
 impl Namespace {
-    pub(crate) fn new(role: &str) -> Self {
-        let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        let name = format!("gwnet-{}-{number}-{role}", std::process::id());
-        let status = Command::new("ip").args(["netns", "add", &name]).status();
-        assert!(status.unwrap().success());
-        let namespace = Self { name };
-        namespace.sh("ip link set lo up");
-        namespace
-    }
-
-    /// Runs `work` in a thread that is in the namespace, as are its children.
-    pub(crate) fn run<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
-        let enter = || {
-            let file = File::open(format!("/run/netns/{}", self.name)).unwrap();
-            let kind = Some(LinkNameSpaceType::Network);
-            move_into_link_name_space(file.as_fd(), kind).unwrap();
-            work()
-        };
-        thread::scope(|scope| scope.spawn(enter).join()).unwrap_or_else(|panic| {
-            std::panic::resume_unwind(panic);
-        })
-    }
-
     /// A Tokio runtime whose tasks are in the namespace. They end when it is dropped.
     pub(crate) fn runtime(&self) -> Runtime {
         self.run(|| {
@@ -65,36 +32,13 @@ impl Namespace {
         })
     }
 
-    /// Runs a script and returns what it writes.
-    pub(crate) fn sh(&self, script: &str) -> String {
-        let (is_good, output) = self.try_sh(script);
-        assert!(is_good, "{script}\n{output}");
-        output
-    }
-
-    pub(crate) fn try_sh(&self, script: &str) -> (bool, String) {
-        let mut command = Command::new("ip");
-        command.args(["netns", "exec", &self.name, "sh", "-ec", script]);
-        let output = command.output().unwrap();
-        // A command that succeeds may complain about the namespaces of other tests.
-        let is_good = output.status.success();
-        let text = if is_good {
-            output.stdout
-        } else {
-            output.stderr
-        };
-        (is_good, String::from_utf8(text).unwrap())
-    }
-}
-
-impl Namespace {
     /// A guest with the addresses of `number` on the default subnet, behind the port `tapNUMBER` of a bridge here.
     pub(crate) fn attach(&self, bridge: &str, number: u16) -> Self {
         let guest = Self::new("attached");
         self.sh(&format!(
             "ip link add tap{number} mtu 1450 type veth peer name eth0 mtu 1450 address {} netns {}
              ip link set tap{number} master {bridge} up",
-            mac(number).map(|byte| format!("{byte:02x}")).join(":"),
+            mac_text(mac(number)),
             guest.name
         ));
         let address = address(Range::DEFAULT, mac(number)).unwrap();
@@ -110,13 +54,6 @@ impl Namespace {
     }
 }
 
-impl Drop for Namespace {
-    fn drop(&mut self) {
-        let delete = ["netns", "delete", &self.name];
-        let _ = Command::new("ip").args(delete).status();
-    }
-}
-
 /// A host with an uplink, a server outside, and a guest whose card is not on a bridge yet.
 pub(crate) struct World {
     pub(crate) host: Namespace,
@@ -129,8 +66,7 @@ pub(crate) struct World {
 impl World {
     /// `None` where this test cannot run.
     pub(crate) fn new() -> Option<Self> {
-        let has = |program: &str, flag| Command::new(program).arg(flag).output().is_ok();
-        if !rustix::process::geteuid().is_root() || !has("ip", "-V") || !has("nft", "-v") {
+        if !namespace::is_supported() {
             say_skipped("needs root, ip and nft");
             return None;
         }
@@ -141,12 +77,7 @@ impl World {
             resolvers: tempfile::NamedTempFile::new().unwrap(),
         };
         std::fs::write(&world.resolvers, format!("nameserver {OUTSIDE}\n")).unwrap();
-        let World {
-            host,
-            outside,
-            guest,
-            ..
-        } = &world;
+        let (host, outside, guest) = (&world.host, &world.outside, &world.guest);
         host.sh(&format!(
             "ip link add eth0 mtu 1450 type veth peer name eth0 mtu 1450 netns {}
              ip address add {HOST}/24 dev eth0
@@ -154,7 +85,7 @@ impl World {
              ip link set eth0 up
              ip link add tap0 type veth peer name eth0 address {} netns {}",
             outside.name,
-            mac(GUEST).map(|byte| format!("{byte:02x}")).join(":"),
+            mac_text(mac(GUEST)),
             guest.name,
         ));
         outside.sh(&format!(
@@ -194,7 +125,7 @@ impl World {
         let (network, servers) = self.host.run(|| {
             let _in_runtime = runtime.enter();
             let network = NatNetwork::open(self.config()).unwrap();
-            let servers = network.serve(Known::web());
+            let servers = network.serve(Arc::new(Web));
             assert!(servers.failures().is_empty(), "{:?}", servers.failures());
             (network, servers)
         });
@@ -253,27 +184,28 @@ pub(crate) fn guest_address() -> Ipv4Addr {
     address(Range::DEFAULT, mac(GUEST)).unwrap()
 }
 
-/// The guests that the servers know.
-pub(crate) struct Known(HashMap<&'static str, [u8; 6]>);
-
-impl Known {
-    pub(crate) fn web() -> Arc<Self> {
-        Arc::new(Self([("web", mac(GUEST))].into()))
+/// A port of the host that leads to port 80 of the guest.
+pub(crate) fn web_port() -> Publish {
+    Publish {
+        protocol: Protocol::Tcp,
+        host_port: 8080,
+        guest: guest_address().into(),
+        guest_port: 80,
     }
 }
 
-impl Leases for Known {
-    fn lease(&self, mac: [u8; 6]) -> Option<Lease> {
-        let (hostname, _) = self.0.iter().find(|(_, known)| **known == mac)?;
-        Some(Lease {
-            address: address(Range::DEFAULT, mac)?,
-            hostname: (*hostname).into(),
+/// The only guest that the servers know.
+pub(crate) struct Web;
+
+impl Leases for Web {
+    fn lease(&self, card: [u8; 6]) -> Option<Lease> {
+        (card == mac(GUEST)).then(|| Lease {
+            address: guest_address(),
+            hostname: "web".into(),
         })
     }
 
     fn resolve(&self, name: &str, asker: IpAddr) -> Vec<IpAddr> {
-        let mac = self.0.get(name).copied().filter(|_| asker != STRANGER);
-        let address = mac.and_then(|mac| address(Range::DEFAULT, mac));
-        address.map(IpAddr::V4).into_iter().collect()
+        Vec::from_iter((name == "web" && asker != STRANGER).then(|| IpAddr::V4(guest_address())))
     }
 }

@@ -32,10 +32,8 @@ pub(super) fn run(
     daemon.begin_step("reading the repository's index", 0);
     let lost = Lost::find_before_backup(daemon, repository)?;
     let writer = Writer::begin(repository).map_err(|error| damage::failure(daemon, error))?;
-    let (files, absent) = (
-        writer.bad_files()?,
-        damage::absent_files(repository, &lost.absent, false)?,
-    );
+    let files = writer.bad_files()?;
+    let absent = damage::absent_files(repository, &lost.absent, false)?;
     if !files.is_empty() || !absent.is_empty() {
         damage::report(daemon, &[], &files, &absent)?;
     }
@@ -50,11 +48,8 @@ fn write(
     mut order: BackupOrder,
 ) -> Result<Outcome, JobError> {
     let is_in_chain = |snapshot: &Snapshot| {
-        order
-            .chain
-            .as_ref()
-            .zip(snapshot.tag(tags::POINT))
-            .is_some_and(|(chain, point)| point.starts_with(chain))
+        let both = order.chain.as_ref().zip(snapshot.tag(tags::POINT));
+        both.is_some_and(|(chain, point)| point.starts_with(chain))
     };
     let parent = writer.parent(is_in_chain)?;
     let parent_tag = |key| parent.as_ref()?.snapshot.tag(key);
@@ -74,27 +69,16 @@ fn write(
     let mut result = moment.result.clone();
     let time = Timestamp::from_millisecond(result.taken_ms.unwrap_or_default().cast_signed())
         .map_err(other_error)?;
-    let plans = plan(
-        writer,
-        &mut moment,
-        (disks, &order),
-        parent.zip(known),
-        last_full.is_none(),
-    )?;
-    daemon.begin_step(
-        if last_full.is_some() {
-            "backing up changes"
-        } else {
-            "backing up everything"
-        },
-        plans.iter().map(DiskPlan::bytes_to_read).sum(),
-    );
+    let (base, reads_all) = (parent.zip(known), last_full.is_none());
+    let plans = plan(writer, &mut moment, (disks, &order), base, reads_all)?;
+    let step = match reads_all {
+        true => "backing up everything",
+        false => "backing up changes",
+    };
+    daemon.begin_step(step, plans.iter().map(DiskPlan::bytes_to_read).sum());
     let (mut files, mut untracked_bytes) = (Vec::new(), 0);
-    for (index, (plan, disk)) in plans
-        .into_iter()
-        .zip(&mut order.definition.disks)
-        .enumerate()
-    {
+    let planned = plans.into_iter().zip(&mut order.definition.disks);
+    for (index, (plan, disk)) in planned.enumerate() {
         let written = writer.write_disk(plan, &mut moment.disk(index), &|bytes| {
             daemon.advance(bytes);
         })?;
@@ -112,22 +96,16 @@ fn write(
     let point: Option<String> = daemon.ask(Question::MayCommit(capture))?;
 
     let definition = &order.definition;
-    files.push(writer.write_file(
-        DEFINITION,
-        &serde_json::to_vec_pretty(definition).map_err(other_error)?,
-    )?);
+    let json = serde_json::to_vec_pretty(definition).map_err(other_error)?;
+    files.push(writer.write_file(DEFINITION, &json)?);
     let total = |bytes: fn(&DiskDefinition) -> u64| definition.disks.iter().map(bytes).sum::<u64>();
     let schedule = order.schedule.as_ref();
+    let consistency = result.consistency.map(|one| one.name().into());
     let values = [
         (tags::VM, Some(order.vm_id.clone())),
         (tags::POINT, point),
         (tags::FULL, Some(last_full.unwrap_or(time).to_string())),
-        (
-            tags::CONSISTENCY,
-            result
-                .consistency
-                .map(|consistency| consistency.name().into()),
-        ),
+        (tags::CONSISTENCY, consistency),
         (tags::SIZE, Some(total(|disk| disk.size_bytes).to_string())),
         (tags::DATA, Some(total(|disk| disk.data_bytes).to_string())),
         (tags::SCHEDULE, schedule.map(|one| one.name.clone())),
@@ -186,12 +164,8 @@ fn plan(
                 .collect::<Option<Vec<_>>>()
         {
             let own = moment.changes(index, known.since)?;
-            lookups.extend(
-                exited
-                    .into_iter()
-                    .chain(&own)
-                    .map(|changes| changes.lookup(size_bytes)),
-            );
+            let all = exited.into_iter().chain(&own);
+            lookups.extend(all.map(|changes| changes.lookup(size_bytes)));
             file = parent
                 .files
                 .extract_if(.., |file| file.name == disk.file)
@@ -230,11 +204,8 @@ fn expire(
                 .iter()
                 .all(|key| other.tag(key) == new.tag(key))
     });
-    let is_kept = retained(
-        &Vec::from_iter(own.iter().map(|snapshot| snapshot.time)),
-        schedule.keep,
-        &zone,
-    );
+    let times = Vec::from_iter(own.iter().map(|snapshot| snapshot.time));
+    let is_kept = retained(&times, schedule.keep, &zone);
     let mut expired = own
         .iter()
         .zip(is_kept)

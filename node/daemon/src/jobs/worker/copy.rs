@@ -70,10 +70,8 @@ pub(super) fn run(
         .transpose()?;
     if let Some(memory) = &memory {
         // The VM's process writes it, and cannot be stopped half way.
-        space::check(
-            daemon,
-            &[(memory, outputs[disks.files.len()].file.size_bytes)],
-        )?;
+        let size_bytes = outputs[disks.files.len()].file.size_bytes;
+        space::check(daemon, &[(memory, size_bytes)])?;
         daemon.begin_step("saving memory", 0);
     }
     let mut moment = Moment::take(daemon, disks, memory.as_ref())?;
@@ -88,20 +86,17 @@ pub(super) fn run(
         sizes: moment.sizes.clone(),
         ..Outcome::default()
     };
-    outcome.sizes.extend(
-        outputs
-            .get(disks.files.len())
-            .map(|output| output.file.size_bytes),
-    );
+    let memory_size = outputs
+        .get(disks.files.len())
+        .map(|one| one.file.size_bytes);
+    outcome.sizes.extend(memory_size);
     daemon.begin_step("copying", outcome.sizes.iter().sum());
     let copied = files.iter().zip(&shared).zip(outputs);
     let copied = copied.filter(|((_, shared), output)| shared.is_none() && !output.file.is_shared);
     let copied = copied.filter_map(|((file, _), _)| file.as_ref().map(space::allocated));
     if copied.sum::<u64>() >= SLOW_COPY_BYTES {
-        outcome
-            .result
-            .notes
-            .push(format!("the data was copied, because {CANNOT_SHARE}"));
+        let note = format!("the data was copied, because {CANNOT_SHARE}");
+        outcome.result.notes.push(note);
     }
     for (volume, size_bytes) in volumes.iter().zip(&outcome.sizes) {
         volume.set_size(*size_bytes)?;
@@ -180,10 +175,8 @@ fn check_space(
         };
         needs.push((output.file.open(false)?, bytes));
     }
-    space::check(
-        daemon,
-        &Vec::from_iter(needs.iter().map(|(file, bytes)| (file, *bytes))),
-    )
+    let needs = Vec::from_iter(needs.iter().map(|(file, bytes)| (file, *bytes)));
+    space::check(daemon, &needs)
 }
 
 /// Has the daemon create the outputs of the RBD disks. Returns the indexes of those that are clones.
@@ -210,11 +203,8 @@ fn clone_images(
 /// Whether the file system can share extents between `from` and the new volume, as XFS and Btrfs can.
 fn can_share(from: &File, to: &VolumeFile) -> bool {
     // A file server's idea of the data may be behind that of the VM's node.
-    !to.is_shared
-        && to
-            .path
-            .parent()
-            .is_some_and(|dir| can_clone_into(from, dir))
+    let dir = to.path.parent().filter(|_| !to.is_shared);
+    dir.is_some_and(|dir| can_clone_into(from, dir))
 }
 
 fn share(daemon: &Daemon, from: &File, to: &File, size_bytes: u64) -> io::Result<()> {
@@ -230,13 +220,9 @@ fn share(daemon: &Daemon, from: &File, to: &File, size_bytes: u64) -> io::Result
 /// As [`Moment::restore`], for a process of format version 3, which lists only whole regions.
 fn restore_regions(moment: &mut Moment, index: usize, to: &File) -> io::Result<u64> {
     let size_bytes = moment.sizes[index];
-    let Some(changes) = moment
-        .captured()
-        .map(|captured| captured.number)
-        .map(|number| moment.changes(index, number))
-        .transpose()?
-        .flatten()
-    else {
+    let number = moment.captured().map(|captured| captured.number);
+    let changes = number.map(|number| moment.changes(index, number));
+    let Some(changes) = changes.transpose()?.flatten() else {
         return Ok(0);
     };
     let (has_changed, mut buffer, mut read_bytes) =
@@ -263,20 +249,14 @@ pub(super) fn export(
     index: usize,
 ) -> Result<Outcome, JobError> {
     let mut moment = Moment::of_one(daemon, disks, index)?;
-    let (size_bytes, mut out) = (
-        moment.sizes[index],
-        File::from(io::stdout().as_fd().try_clone_to_owned()?),
-    );
-    let write = |offset: u64, bytes: &[u8]| match bytes.iter().any(|byte| *byte != 0) {
-        true => out.write_all(
-            &[
-                &offset.to_le_bytes()[..],
-                &(bytes.len() as u32).to_le_bytes(),
-                bytes,
-            ]
-            .concat(),
-        ),
-        false => Ok(()),
+    let size_bytes = moment.sizes[index];
+    let mut out = File::from(io::stdout().as_fd().try_clone_to_owned()?);
+    let write = |offset: u64, bytes: &[u8]| {
+        let length = (bytes.len() as u32).to_le_bytes();
+        match bytes.iter().any(|byte| *byte != 0) {
+            true => out.write_all(&[&offset.to_le_bytes()[..], &length, bytes].concat()),
+            false => Ok(()),
+        }
     };
     each_chunk(
         daemon,

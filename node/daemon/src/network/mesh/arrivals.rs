@@ -67,24 +67,16 @@ mod tests {
     use std::sync::mpsc::sync_channel;
 
     use godwit_network::Range;
-    use godwit_network::mesh::Placed;
-    use godwit_proto::id::NodeId;
 
     use super::*;
+    use crate::fixtures::{node, placed};
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn a_migration_waits_until_the_current_firewall_table_has_its_vm() {
-        let [source, me] = [1, 2].map(|byte| NodeId::from_bytes([byte; 16]));
-        let (mac, address) = (godwit_network::mac(5), Ipv4Addr::new(10, 86, 0, 5));
-        let vm = Placed {
-            mac,
-            address,
-            at: vec![source],
-            next: Some(me),
-            homes: vec![source],
-            is_next_standby: false,
-            left: None,
-        };
+        let [source, me] = [1, 2].map(node);
+        let mut vm = placed(source, Some(me));
+        vm.homes = vec![source];
+        let (mac, address) = (vm.mac, vm.address);
         let places = Places::new(Range::DEFAULT, [me].into(), BTreeMap::new(), vec![vm]);
         let placement = watch::Sender::new(Arc::new(places));
         let nat = Arc::new(NatActivation::default());

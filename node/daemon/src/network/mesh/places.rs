@@ -9,8 +9,8 @@ use godwit_network::mesh::{Placed, Places};
 use godwit_network::{Range, nodes};
 use godwit_proto::cluster::{Guest, LeaseState, MigrationPhase, Owner, Window};
 use godwit_proto::id::{GuestId, NodeId, Timestamp};
+use godwit_system::udp::source_toward;
 
-use crate::network::addresses::source_toward;
 use crate::network::nat::addresses;
 
 /// How long connections of a guest that has moved go by way of the node where they began.

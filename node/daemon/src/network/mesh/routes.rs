@@ -14,6 +14,7 @@ use tokio::time::{sleep, timeout};
 use super::confirmations::FilterInputs;
 use super::places::{Neighbours, places};
 use super::{Forwarding, arrivals};
+use crate::host::clock::now_millis;
 use crate::network::address_owners::owners_in;
 use crate::network::nat_activation::NatActivation;
 
@@ -144,7 +145,6 @@ mod tests {
 
     use super::*;
     use crate::fixtures::size;
-    use crate::host::clock::now_millis;
 
     #[test]
     fn guests_are_looked_for_when_one_changes_and_from_time_to_time() {

@@ -184,9 +184,7 @@ fn retry(
 }
 
 pub(super) fn unwritable(error: &io::Error) -> CodedError {
-    CodedError::new(
-        ErrorCode::Disk,
-        format!("cannot store the download: {error}"),
-    )
-    .with_fix("check that the node's data directory is writable and has free space")
+    let text = format!("cannot store the download: {error}");
+    CodedError::new(ErrorCode::Disk, text)
+        .with_fix("check that the node's data directory is writable and has free space")
 }

@@ -96,8 +96,6 @@ fn sources(state: &State, image: &Image, me: NodeId) -> Vec<Peer> {
 }
 
 fn absent(image: ImageId) -> CodedError {
-    CodedError::new(
-        ErrorCode::NotFound,
-        format!("image {image} not found on this node"),
-    )
+    let text = format!("image {image} not found on this node");
+    CodedError::new(ErrorCode::NotFound, text)
 }

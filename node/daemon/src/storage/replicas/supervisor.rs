@@ -242,11 +242,7 @@ impl<'a> Pass<'a> {
             ),
         };
         let Some(checked) = checked else { return };
-        let failure = self
-            .supervisor
-            .failures
-            .get(&id)
-            .map(|(reason, _)| reason.clone());
+        let failure = self.supervisor.failures.get(&id).cloned();
         self.supervisor.needs_scrub |= checked == Ok(ReplicaAction::Rebind);
         if checked != Ok(ReplicaAction::Use) || failure.is_some() {
             self.stop_server(id);
@@ -256,7 +252,7 @@ impl<'a> Pass<'a> {
                 self.problems.push((id, problem.clone()));
                 problem
             }
-            (Ok(_), Some(reason)) => ReplicaProblem {
+            (Ok(_), Some((reason, _))) => ReplicaProblem {
                 reason,
                 is_lost: false,
             },
@@ -270,10 +266,8 @@ impl<'a> Pass<'a> {
                 return;
             }
             (Ok(_), None) => {
-                let (writer, has_server) = (
-                    self.supervisor.local_writer,
-                    self.supervisor.servers.contains_key(&id),
-                );
+                let writer = self.supervisor.local_writer;
+                let has_server = self.supervisor.servers.contains_key(&id);
                 // A daemon that has restarted asks the VM first.
                 if writer == LocalWriter::Unknown
                     && !has_server
@@ -398,13 +392,8 @@ impl<'a> Pass<'a> {
         }
         let mut responding = None;
         self.supervisor.is_stalled = false;
-        for (epoch, dir) in self
-            .desired
-            .volume
-            .attached
-            .into_iter()
-            .flat_map(|guest| node.guests.directories(guest))
-        {
+        let attached = self.desired.volume.attached.into_iter();
+        for (epoch, dir) in attached.flat_map(|guest| node.guests.directories(guest)) {
             let own: Vec<_> = writers
                 .iter()
                 .filter(|writer| writer.epoch == Some(epoch))
@@ -443,15 +432,13 @@ impl<'a> Pass<'a> {
         };
         // A process of format version 3 lets the primary win, which is harmless only for the new copy of a migration.
         let writer = replication.writer;
+        let lasting = replication
+            .replicas
+            .iter()
+            .filter(|one| one.replaces.is_none());
         let hides_scrub = replication.scrub.is_requested
             && self.supervisor.voting_term != writer.term
-            && (replication.is_single()
-                || replication
-                    .replicas
-                    .iter()
-                    .filter(|one| one.replaces.is_none())
-                    .count()
-                    > 1)
+            && (replication.is_single() || lasting.count() > 1)
             && self.supervisor.node.log.with_state(State::has_level_4);
         order.replication.scrub.is_requested &= !hides_scrub;
         let mut status = control::call(dir, &order, None)?;
@@ -482,23 +469,16 @@ impl<'a> Pass<'a> {
             .filter(|replica| replica.is_created)
             .and_then(|replica| Some((replica, self.pool(replica)?)))
         {
-            match self
-                .supervisor
-                .node
-                .storage
-                .open_replica(pool, volume, replica)
-            {
+            let storage = &self.supervisor.node.storage;
+            match storage.open_replica(pool, volume, replica) {
                 Ok([data, guest_data, metadata]) => {
                     order.files = Some(replica.id);
-                    status = control::call(
-                        dir,
-                        &order,
-                        Some(&ReplicaFiles {
-                            data,
-                            guest_data,
-                            metadata,
-                        }),
-                    )?;
+                    let files = ReplicaFiles {
+                        data,
+                        guest_data,
+                        metadata,
+                    };
+                    status = control::call(dir, &order, Some(&files))?;
                 }
                 Err(error) => {
                     status.failure = Some(format!("cannot open its files: {error}"));
@@ -556,12 +536,8 @@ impl<'a> Pass<'a> {
         let (Some(pool), volume) = (self.pool(replica), self.desired.volume.id) else {
             return;
         };
-        match self
-            .supervisor
-            .node
-            .storage
-            .erase_replica(pool, &self.desired.volume, replica)
-        {
+        let storage = &self.supervisor.node.storage;
+        match storage.erase_replica(pool, &self.desired.volume, replica) {
             Ok(()) => self.changes.push(ReplicaChange::Erased(replica.id)),
             Err(error) => {
                 tracing::debug!(%error, %volume, "cannot delete a removed replica; retrying");

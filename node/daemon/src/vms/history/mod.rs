@@ -3,7 +3,7 @@
 mod series;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use godwit_proto::api::{History, HostLoad, LoadSample};
@@ -14,6 +14,7 @@ use self::series::{Sample, Series};
 use crate::host::clock::{boot_time, now_millis};
 use crate::host::poll::next_poll;
 use crate::host::{counters, resources};
+use crate::threads::locked;
 use crate::vms::processes::Guests;
 use crate::vms::processes::usage::Usage;
 
@@ -101,7 +102,7 @@ impl LoadHistory {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.0)
     }
 }
 

@@ -108,8 +108,6 @@ mod tests {
     use std::fs;
     use std::os::unix::process::ExitStatusExt;
     use std::process::{Child, Command, Stdio};
-    use std::thread;
-    use std::time::{Duration, Instant};
 
     use super::*;
 
@@ -216,11 +214,7 @@ mod tests {
                 own.join(&group).exists() || own.with_file_name(format!("{group}.scope")).exists()
             })
         };
-        let deadline = Instant::now() + Duration::from_secs(10);
-        while left() {
-            assert!(Instant::now() < deadline, "its group stays");
-            thread::sleep(Duration::from_millis(20));
-        }
+        godwit_testkit::until("its group is gone", || !left());
     }
 
     #[test]

@@ -74,9 +74,7 @@ impl Counters {
         let value = |name| {
             devices
                 .iter()
-                .map(|device| device.counter(name))
-                .max()
-                .unwrap_or(0)
+                .fold(0, |most: u64, device| most.max(device.counter(name)))
         };
         Self {
             read_at: Some(read_at),
@@ -312,11 +310,7 @@ impl Guests {
                 }
             });
         }
-        let Counters {
-            panics,
-            watchdog_resets,
-            ..
-        } = subject.counters;
+        let (panics, watchdog_resets) = (subject.counters.panics, subject.counters.watchdog_resets);
         if (panics > 0 || watchdog_resets > 0) && subject.is_running() {
             let (node, propose) = (self.node, proposer());
             jobs.start(subject, Job::Event, move |subject| {
@@ -344,12 +338,9 @@ fn ignored_pause(name: &str, is_wanted: bool, is_running: bool) -> Option<String
 }
 
 fn incident(name: &str, panics: u64, watchdog_resets: u64) -> String {
-    let times = |count| {
-        if count == 1 {
-            String::new()
-        } else {
-            format!(" {count} times")
-        }
+    let times = |count: u64| match count {
+        1 => String::new(),
+        _ => format!(" {count} times"),
     };
     let panicked =
         (panics > 0).then(|| format!("the kernel of VM {name} has panicked{}", times(panics)));
@@ -373,31 +364,21 @@ fn size_balloons(jobs: &mut Jobs, subjects: &[Subject]) {
     let (Ok(capacity), Some(usage)) = (resources::capacity(), resources::usage()) else {
         return;
     };
-    let balloons = subjects.iter().map(
-        |Subject {
-             guest, counters, ..
-         }| Balloon {
-            most: match guest.machine.hardware.min_memory_bytes {
+    let balloons = Vec::from_iter(subjects.iter().map(|subject| {
+        let (machine, counters) = (&subject.guest.machine, subject.counters);
+        let size = counters.memory_bytes.min(machine.memory_bytes);
+        Balloon {
+            most: match machine.hardware.min_memory_bytes {
                 0 => 0,
-                least => counters
-                    .memory_bytes
-                    .min(guest.machine.memory_bytes)
-                    .saturating_sub(least),
+                least => size.saturating_sub(least),
             },
             requested: counters.balloon_requested,
             actual: counters.balloon_actual,
-        },
-    );
-    let sizes = reclaim::next_sizes(
-        &balloons.collect::<Vec<_>>(),
-        capacity.memory_bytes,
-        usage.available_bytes,
-    );
-    for (subject, bytes) in subjects
-        .into_iter()
-        .zip(sizes)
-        .filter(|(subject, bytes)| subject.counters.balloon_requested != *bytes)
-    {
+        }
+    }));
+    let sizes = reclaim::next_sizes(&balloons, capacity.memory_bytes, usage.available_bytes);
+    let wanted = subjects.into_iter().zip(sizes);
+    for (subject, bytes) in wanted.filter(|(one, bytes)| one.counters.balloon_requested != *bytes) {
         jobs.start(subject, Job::Balloon, move |subject| {
             subject.send(Control::Balloon(bytes)).map(|()| false)
         });

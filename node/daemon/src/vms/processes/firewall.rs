@@ -2,7 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use godwit_control_plane::state::{State, Watch};
@@ -19,6 +19,7 @@ use tokio::time::sleep_until;
 use super::{Guests, ProcessKey, net};
 use crate::host::poll::next_poll;
 use crate::network::policies::{Policies, has_projects};
+use crate::threads::locked;
 use crate::vms::agent::AgentLoop;
 
 /// The pause between two looks at a state that changes all the time.
@@ -85,7 +86,7 @@ impl TapOwner<'_> {
 
 impl Firewall {
     fn taps(&self) -> MutexGuard<'_, Taps> {
-        self.taps.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.taps)
     }
 }
 

@@ -88,16 +88,11 @@ impl Guests {
             tap_filter::delete(&spec.tap)
                 .map_err(|error| CodedError::from_error(ErrorCode::Tap, &error))?;
         }
-        failures.extend(
-            refresh_filters(subject, &status)
-                .err()
-                .map(|error| error.to_string()),
-        );
-        Ok(Some(change.report(
-            self.node,
-            &status,
-            (!failures.is_empty()).then(|| failures.join("; ")),
-        )))
+        if let Err(error) = refresh_filters(subject, &status) {
+            failures.push(error.to_string());
+        }
+        let failure = (!failures.is_empty()).then(|| failures.join("; "));
+        Ok(Some(change.report(self.node, &status, failure)))
     }
 
     /// Waits for the guest to do its part, while the cluster wants the change. Returns why the process has failed, if it has.
@@ -108,16 +103,13 @@ impl Guests {
         client: &mut Client,
     ) -> Result<Option<String>, CodedError> {
         let guest = &subject.guest;
-        let disk_bytes = guest
-            .machine
-            .disks
-            .iter()
-            .map(|disk| (disk.id.clone(), disk.size_bytes))
-            .collect();
+        let disks = guest.machine.disks.iter();
         let request = Control::Approach {
             generation: guest.generation,
             target: change.target.clone(),
-            disk_bytes,
+            disk_bytes: disks
+                .map(|disk| (disk.id.clone(), disk.size_bytes))
+                .collect(),
         };
         let (deadline, mut pause) = (Instant::now() + PATIENCE, POLL.0);
         while self.controls.is_current(guest) {
@@ -152,18 +144,14 @@ impl Guests {
         let listed = spec::device(machine, id)
             .ok_or_else(|| CodedError::new(ErrorCode::ConfigInvalid, "it has no PCI slot"))?;
         let plug = |device, files: &[_]| {
-            subject
-                .connect()?
-                .plug(
-                    Control::Plug {
-                        generation: guest.generation,
-                        slot: listed.slot,
-                        bus: listed.connection.bus,
-                        device,
-                    },
-                    files,
-                )
-                .map_err(|error| error.coded())
+            let request = Control::Plug {
+                generation: guest.generation,
+                slot: listed.slot,
+                bus: listed.connection.bus,
+                device,
+            };
+            let plugged = subject.connect()?.plug(request, files);
+            plugged.map_err(|error| error.coded())
         };
         if let Some(disk) = machine.disks.iter().find(|disk| disk.id == id) {
             let (device, file) = self.open_disk(subject, volumes, disk)?;
@@ -197,19 +185,15 @@ impl Guests {
         let mut spec = spec::disk(disk, &subject.dir, &self.storage, LocalCopy::Current)?;
         spec.set_queue_count(spec::queues(&subject.guest.machine));
         let file = open_disk_file(&spec).map_err(|error| {
-            CodedError::new(
-                ErrorCode::Disk,
-                format!("cannot open {}: {error}", spec.path),
-            )
+            let text = format!("cannot open {}: {error}", spec.path);
+            CodedError::new(ErrorCode::Disk, text)
         })?;
-        Ok((
-            NewDevice::Disk {
-                spec,
-                local: (!disk.shared).then_some((disk.volume, has_replicas)),
-                direct_io: volumes.uses_direct_io(disk.volume),
-            },
-            file,
-        ))
+        let device = NewDevice::Disk {
+            spec,
+            local: (!disk.shared).then_some((disk.volume, has_replicas)),
+            direct_io: volumes.uses_direct_io(disk.volume),
+        };
+        Ok((device, file))
     }
 
     /// The guest can write to blocks that it has not plugged, so only this limit keeps it to its size.
@@ -217,11 +201,9 @@ impl Guests {
         let Some(groups) = &self.groups else {
             return;
         };
-        let files = guest
-            .machine
-            .disks
-            .iter()
-            .filter_map(|disk| spec::disk(disk, dir, &self.storage, LocalCopy::Current).ok());
+        let disks = guest.machine.disks.iter();
+        let files =
+            disks.filter_map(|disk| spec::disk(disk, dir, &self.storage, LocalCopy::Current).ok());
         let machine = GuestMachine {
             memory_bytes,
             ..guest.machine.clone()
@@ -232,10 +214,8 @@ impl Guests {
             self.program.processor,
             self.swap.is_allowed(),
         );
-        if let Err(error) = groups.resize(
-            &dir.file_name().unwrap_or_default().to_string_lossy(),
-            limits,
-        ) {
+        let name = dir.file_name().unwrap_or_default().to_string_lossy();
+        if let Err(error) = groups.resize(&name, limits) {
             tracing::warn!(%error, dir = %dir.display(), "cannot change the memory and thread limits of a VM process");
         }
     }
@@ -249,13 +229,10 @@ fn is_transient(error: &CodedError) -> bool {
     )
 }
 
-fn nics(
-    Subject {
-        guest, first_epoch, ..
-    }: &Subject,
-) -> impl Iterator<Item = (NetSpec, &MachineNet)> {
+fn nics(subject: &Subject) -> impl Iterator<Item = (NetSpec, &MachineNet)> {
+    let guest = &subject.guest;
     let queue_pairs = spec::queues(&guest.machine);
-    let specs = net::specs(guest.id, *first_epoch, &guest.machine).into_iter();
+    let specs = net::specs(guest.id, subject.first_epoch, &guest.machine).into_iter();
     specs
         .map(move |spec| NetSpec {
             queue_pairs,
@@ -266,17 +243,10 @@ fn nics(
 
 /// Each NIC on a NAT network may use the addresses of the VM's others, and that of a removed one goes to another VM.
 fn refresh_filters(subject: &Subject, status: &HardwareStatus) -> Result<(), CodedError> {
-    let has = |net: &&MachineNet| {
-        subject.guest.machine.hardware.headroom.is_some() && status.devices.contains(&net.id)
-    };
-    let all: Vec<_> = subject
-        .guest
-        .machine
-        .nets
-        .iter()
-        .filter(has)
-        .cloned()
-        .collect();
+    let machine = &subject.guest.machine;
+    let has =
+        |net: &&MachineNet| machine.hardware.headroom.is_some() && status.devices.contains(&net.id);
+    let all: Vec<_> = machine.nets.iter().filter(has).cloned().collect();
     nics(subject)
         .filter(|(_, net)| has(net) && net.filter.anti_spoofing)
         .try_for_each(|(spec, net)| net::filter(&spec.tap, net, &all))

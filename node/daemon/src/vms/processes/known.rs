@@ -1,7 +1,7 @@
 //! What the daemon knows about a VM process.
 
 use std::os::fd::OwnedFd;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use godwit_control_plane::agent::{Found, Sending, Stage};
@@ -12,6 +12,7 @@ use super::controls::Counters;
 use super::stall::StallWatch;
 use super::standby::StandbyWatch;
 use super::usage::{Meter, TrafficMeter, Usage};
+use crate::threads::locked;
 
 /// The state of a process, which the supervisor shares with the rest of the daemon.
 pub(super) struct Known {
@@ -85,7 +86,7 @@ impl Shared {
     }
 
     pub(super) fn known(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.known)
     }
 
     /// Whether the process was destroyed, and its directory removed.

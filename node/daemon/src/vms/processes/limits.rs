@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use godwit_control_plane::feature_level::UNSUPPORTED_RELEASES;
@@ -17,6 +17,7 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use super::Guests;
 use crate::host::binary;
 use crate::host::poll::next_poll;
+use crate::threads::locked;
 
 const INTERVAL: Duration = Duration::from_millis(500);
 /// The pause before limits that have failed are tried again.
@@ -49,7 +50,7 @@ struct Change {
 
 impl Enforcement {
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.0)
     }
 }
 
@@ -120,35 +121,25 @@ impl Guests {
         let (guest, dir, limits) = (change.guest, change.dir, change.limits);
         let error = self.apply_limits(&dir, change.pid, limits).err();
         let mut inner = self.limits.lock();
-        let known = inner
-            .applied
-            .get(&dir)
-            .and_then(|applied| applied.error.as_ref());
-        if let Some(error) = error
-            .as_ref()
-            .filter(|error| known.is_none_or(|(known, _)| known != *error))
+        let known = inner.applied.get(&dir).and_then(|one| one.error.as_ref());
+        if let Some(error) = &error
+            && known.is_none_or(|(known, _)| known != error)
         {
             tracing::warn!(error, %guest, "cannot apply a VM's limits");
         }
         let error = error.map(|error| (error, Instant::now()));
-        inner.applied.insert(
-            dir,
-            Applied {
-                guest,
-                limits,
-                error,
-            },
-        );
+        let applied = Applied {
+            guest,
+            limits,
+            error,
+        };
+        inner.applied.insert(dir, applied);
     }
 
     fn apply_limits(&self, dir: &Path, pid: i32, limits: ResourceLimits) -> Result<(), String> {
         let marker = dir.join(MARKER);
-        let had_limits = self
-            .limits
-            .lock()
-            .applied
-            .get(dir)
-            .is_some_and(|applied| applied.limits != limits);
+        let before = self.limits.lock().applied.get(dir).map(|one| one.limits);
+        let had_limits = before.is_some_and(|before| before != limits);
         if limits == ResourceLimits::default() && !had_limits && !marker.exists() {
             return Ok(());
         }

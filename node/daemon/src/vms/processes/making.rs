@@ -124,9 +124,8 @@ impl GuestSupervisor {
                 address,
             )) => {
                 let request = await_request(&spec, address, PATIENCE);
-                client
-                    .standby(StandbyRequest::Await((**standby).clone(), request))
-                    .map_err(refused)?;
+                let request = StandbyRequest::Await((**standby).clone(), request);
+                client.standby(request).map_err(refused)?;
             }
             Some((incoming, address)) => {
                 let (_, token) = await_guest(&mut client, &spec, address, PATIENCE)?;
@@ -147,11 +146,9 @@ impl GuestSupervisor {
             self.program.processor,
             self.swap.is_allowed(),
         );
-        let placed = self
-            .groups
-            .as_ref()
-            .map(|groups| groups.place(&self.name(), process, limits));
-        if let Some(Err(error)) = placed {
+        if let Some(groups) = &self.groups
+            && let Err(error) = groups.place(&self.name(), process, limits)
+        {
             tracing::warn!(%error, dir = %self.dir.display(), "cannot set memory and thread limits for a VM process");
         }
     }

@@ -178,10 +178,8 @@ fn discard_frames(mut queue: &File) {
 /// Applies a NIC's restrictions to its tap, in place of earlier ones.
 pub(super) fn filter(tap: &str, net: &MachineNet, all: &[MachineNet]) -> Result<(), CodedError> {
     let failed = |what: &str, error: std::io::Error| {
-        CodedError::new(
-            ErrorCode::Tap,
-            format!("NIC {}: cannot enable {what}: {error}", net.id),
-        )
+        let text = format!("NIC {}: cannot enable {what}: {error}", net.id);
+        CodedError::new(ErrorCode::Tap, text)
     };
     if net.filter.host_isolation {
         tap_filter::isolate_from_host(tap).map_err(|error| failed("host isolation", error))?;

@@ -54,26 +54,19 @@ impl GuestSupervisor {
         client: &mut Client,
         departure: Option<&Departure>,
     ) -> Result<Option<String>, ClientError> {
-        Ok(match departure {
-            Some(Departure {
-                stage: Leaving::Copying | Leaving::AwaitsWindow | Leaving::MaySwitch,
-                migration,
-            }) => {
+        let Some(Departure { stage, migration }) = departure else {
+            return Ok(None);
+        };
+        match stage {
+            Leaving::Copying | Leaving::AwaitsWindow | Leaving::MaySwitch => {
                 let progress = client.migration_progress()?;
-                if let Some(progress) = &progress {
-                    self.readings.add(*migration, progress);
-                }
-                progress
+                Ok(progress.inspect(|progress| self.readings.add(*migration, progress)))
             }
-            Some(Departure {
-                stage: Leaving::Ended { .. },
-                migration,
-            }) => {
+            Leaving::Ended { .. } => {
                 self.readings.end(*migration);
-                None
+                Ok(None)
             }
-            None => None,
-        })
+        }
     }
 
     /// Reads the state of the process.

@@ -1,12 +1,14 @@
 //! How migrations away from this node went, from their beginning: also for watches that begin later.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use godwit_proto::id::MigrationId;
 use serde::Deserialize;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 use tokio::sync::watch;
+
+use crate::threads::locked;
 
 /// The most migrations whose readings are kept. The oldest are forgotten.
 const MAX_MIGRATIONS: usize = 64;
@@ -37,7 +39,7 @@ struct Reading {
 
 impl Readings {
     fn history(&self, migration: MigrationId) -> Arc<watch::Sender<History>> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = locked(&self.0);
         if let Some((_, history)) = all.iter().find(|(id, _)| *id == migration) {
             return history.clone();
         }

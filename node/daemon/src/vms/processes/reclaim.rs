@@ -51,19 +51,14 @@ mod tests {
 
     /// In MiB, on a node with 1200.
     fn next(balloons: &[[u64; 3]], available: u64) -> Vec<u64> {
-        let balloons: Vec<_> = balloons
-            .iter()
-            .map(|one| one.map(|mib| mib << 20))
-            .map(|[most, requested, actual]| Balloon {
-                most,
-                requested,
-                actual,
-            })
-            .collect();
-        next_sizes(&balloons, 1200 << 20, available << 20)
-            .iter()
-            .map(|bytes| bytes >> 20)
-            .collect()
+        let balloon = |&[most, requested, actual]: &[u64; 3]| Balloon {
+            most: most << 20,
+            requested: requested << 20,
+            actual: actual << 20,
+        };
+        let balloons = Vec::from_iter(balloons.iter().map(balloon));
+        let sizes = next_sizes(&balloons, 1200 << 20, available << 20);
+        sizes.iter().map(|bytes| bytes >> 20).collect()
     }
 
     #[test]

@@ -16,15 +16,8 @@ fn open(dir: &Path) -> io::Result<Arc<Guests>> {
         jail: true,
     };
     let data = DataDir::open(dir).unwrap();
-    let storage = open_for_test(&data, None);
-    Guests::open(
-        program,
-        node,
-        &data,
-        address,
-        Arc::new(storage),
-        Arc::default(),
-    )
+    let storage = Arc::new(open_for_test(&data, None));
+    Guests::open(program, node, &data, address, storage, Arc::default())
 }
 
 #[test]
@@ -42,11 +35,8 @@ fn a_directory_names_its_guest_and_epoch() {
 fn a_target_is_ready_when_its_process_has_taken_a_proof_that_holds() {
     let dir = tempfile::tempdir().unwrap();
     let guests = open(dir.path()).unwrap();
-    let (guest, epoch, now) = (
-        GuestId::from_bytes([3; 16]),
-        Epoch::new(4),
-        Duration::from_secs(100),
-    );
+    let (guest, epoch) = (GuestId::from_bytes([3; 16]), Epoch::new(4));
+    let now = Duration::from_secs(100);
     let may = || guests.may_take_over(guest, epoch, now);
     assert!(may(), "there is no process to wait for");
     let doing = Doing::Receiving {

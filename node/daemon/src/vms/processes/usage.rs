@@ -234,6 +234,17 @@ mod tests {
 
     use super::*;
 
+    fn device(id: &str, counters: &[(&str, u64)]) -> DeviceStats {
+        let counter = |&(name, value): &(&str, u64)| NamedCounter {
+            name: name.into(),
+            value,
+        };
+        DeviceStats {
+            id: id.into(),
+            counters: counters.iter().map(counter).collect(),
+        }
+    }
+
     #[test]
     fn huge_pages_of_the_heap_are_not_guest_memory() {
         let smaps = "AnonHugePages: 2048 kB\nShmemPmdMapped: 4096 kB\nShared_Hugetlb: 0 kB\nPrivate_Hugetlb: 8192 kB\n";
@@ -254,10 +265,8 @@ mod tests {
     fn a_share_is_that_of_the_last_seconds() {
         let (mut meter, start) = (Meter::default(), Instant::now());
         let mut at = |seconds: u64, used: u64| {
-            meter.share(
-                start + Duration::from_secs(seconds),
-                Duration::from_secs(used),
-            )
+            let now = start + Duration::from_secs(seconds);
+            meter.share(now, Duration::from_secs(used))
         };
         assert_eq!(at(0, 100), None, "what was before is not of late");
         assert_eq!(at(2, 104), None);
@@ -270,20 +279,13 @@ mod tests {
     fn the_cost_of_a_standby_is_averaged_since_the_last_reading() {
         let total = |periods: u64| {
             let counters = [
-                (StandbyStatus::CHECKPOINTS, 40),
-                (StandbyStatus::PAUSE_NS, 20_000_000),
-                (StandbyStatus::SENT_BYTES, 8000),
-                (StandbyStatus::RELEASES, 1),
-                (StandbyStatus::HELD_NS, 3_000_000),
+                (StandbyStatus::CHECKPOINTS, 40 * periods),
+                (StandbyStatus::PAUSE_NS, 20_000_000 * periods),
+                (StandbyStatus::SENT_BYTES, 8000 * periods),
+                (StandbyStatus::RELEASES, periods),
+                (StandbyStatus::HELD_NS, 3_000_000 * periods),
             ];
-            let counters = counters.map(|(name, value)| NamedCounter {
-                name: name.into(),
-                value: value * periods,
-            });
-            Traffic::of(&[DeviceStats {
-                id: StandbyStatus::DEVICE.into(),
-                counters: counters.into(),
-            }])
+            Traffic::of(&[device(StandbyStatus::DEVICE, &counters)])
         };
         let expected = StandbyUsage {
             sent_bytes_per_second: 2000,
@@ -300,16 +302,7 @@ mod tests {
 
     #[test]
     fn traffic_is_that_of_all_disks_and_cards_in_the_last_seconds() {
-        let device = |counters: &[(&str, u64)]| DeviceStats {
-            id: "d".into(),
-            counters: counters
-                .iter()
-                .map(|(name, value)| NamedCounter {
-                    name: (*name).into(),
-                    value: *value,
-                })
-                .collect(),
-        };
+        let device = |counters: &[(&str, u64)]| device("d", counters);
         let (mut meter, start) = (TrafficMeter::default(), Instant::now());
         let mut at = |seconds: u64, read: u64, sent: u64| {
             let disk = device(&[("reads", 7), ("read_bytes", read), ("write_bytes", 5)]);

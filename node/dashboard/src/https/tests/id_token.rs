@@ -20,12 +20,11 @@ use openidconnect::url::Url;
 use ring::signature::{Ed25519KeyPair, KeyPair};
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
-use tokio::sync::Semaphore;
 
-use super::provider;
+use super::{provider, site};
 use crate::auth::document;
-use crate::https::session::{Credential, Sessions};
-use crate::https::{Cookies, Pipes, Site, router};
+use crate::https::session::Credential;
+use crate::https::{Site, router};
 
 /// The seed of the key that the provider publishes.
 const PROVIDER_SEED: u8 = 1;
@@ -52,16 +51,8 @@ impl Setup {
             }
         });
         let who_am_i = || ready(json!({"name": "identity ann", "roles": []}).to_string());
-        let site = Arc::new(Site {
-            api: Router::new().route("/v1/whoami", get(who_am_i)),
-            pipes: Pipes::new().0,
-            sessions: Sessions::default(),
-            cookies: Cookies::new(8443),
-            origin: Some("https://localhost:8443".into()),
-            provider: Some(Arc::new(provider(&issuer).unwrap())),
-            exports: Arc::new(Semaphore::new(1)),
-            trusted_proxies: Vec::new(),
-        });
+        let api = Router::new().route("/v1/whoami", get(who_am_i));
+        let site = site(api, Some(provider(&issuer).unwrap()));
         Self {
             site,
             issuer,
@@ -138,16 +129,11 @@ fn endpoints(issuer: &str, id_token: Arc<Mutex<String>>) -> Router {
             json!({"access_token": "access", "token_type": "bearer", "id_token": id_token});
         ready(document(&tokens))
     };
+    let constant = |body: Value| get(move || ready(document(&body)));
     Router::new()
-        .route(
-            "/.well-known/openid-configuration",
-            get(move || ready(document(&metadata))),
-        )
-        .route("/keys", get(move || ready(document(&keys))))
-        .route(
-            "/user",
-            get(|| ready(document(&json!({"sub": "ann", "groups": ["ops"]})))),
-        )
+        .route("/.well-known/openid-configuration", constant(metadata))
+        .route("/keys", constant(keys))
+        .route("/user", constant(json!({"sub": "ann", "groups": ["ops"]})))
         .route("/token", post(token))
 }
 
@@ -241,15 +227,11 @@ async fn the_longest_headers_fit_the_default_buffer_of_nginx() {
             .header(header::HOST, "localhost:8443")
             .header(header::COOKIE, "__Host-godwit-8443-login=0.a");
         let server = TowerToHyperService::new(router(setup.site.clone()));
-        let response = server
-            .call(request.body(Body::empty()).unwrap())
-            .await
-            .unwrap();
-        let bytes: usize = response
-            .headers()
-            .iter()
-            .map(|(name, value)| name.as_str().len() + value.len() + 4)
-            .sum();
+        let request = request.body(Body::empty()).unwrap();
+        let response = server.call(request).await.unwrap();
+        let headers = response.headers().iter();
+        let lengths = headers.map(|(name, value)| name.as_str().len() + value.len() + 4);
+        let bytes: usize = lengths.sum();
         // The rest of 4 KiB is for the status line, the date and a longer host name.
         assert!(bytes < 3700, "{bytes}");
     }

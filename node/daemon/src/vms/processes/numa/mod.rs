@@ -10,13 +10,14 @@ mod topology;
 use std::fs;
 use std::io;
 use std::path::Path;
-use std::sync::{LazyLock, Mutex, PoisonError};
+use std::sync::{LazyLock, Mutex};
 
 use godwit_proto::cluster::GuestMachine;
 use godwit_proto::guest::HugePages;
 use godwit_system::memory_policy::{self, Preference};
 
 use self::policy::{Placement, Size};
+use crate::threads::locked;
 
 /// Holds the [`Placement`] in the directory of a process, where the next daemon finds it too.
 const FILE: &str = "numa.json";
@@ -59,7 +60,7 @@ pub(super) fn prefer(
 fn place(dir: &Path, size: Size, predecessor: Option<&Path>) -> io::Result<Option<Preference>> {
     // VMs that start together must see each other's choices.
     static CHOOSING: Mutex<()> = Mutex::new(());
-    let _choosing = CHOOSING.lock().unwrap_or_else(PoisonError::into_inner);
+    let _choosing = locked(&CHOOSING);
     let placement = match predecessor {
         Some(predecessor) => recorded(predecessor).map(|before| Placement { size, ..before }),
         None => {
