@@ -36,5 +36,26 @@ mod fake_memory;
 #[cfg(test)]
 mod sim;
 
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use godwit_proto::codes::{CodedError, ErrorCode};
+
 pub use godwit_page_codec as page;
 pub use godwit_proto::PageSet;
+
+/// Locks `mutex`, also after a thread has panicked with it: the state under each lock is consistent after every step.
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The error of a migration whose link to `peer` ends while the guest is still at the source.
+fn link_lost(peer: fault::Side, cause: Option<CodedError>) -> CodedError {
+    let lost = format!("the connection to the {peer} was lost");
+    let error = match cause {
+        Some(cause) => cause.causing(lost),
+        None => CodedError::new(ErrorCode::LinkLost, lost),
+    };
+    error.with_fix(format!(
+        "check the {peer}'s log and the network between the hosts, then retry the migration"
+    ))
+}

@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::{link_lost, violation};
-use crate::driver::settle;
+use crate::driver::{send_message, settle};
 use crate::fault::Side;
 use crate::transport::{CloseCode, Framed, Peer, TransportError, Tuning};
 
@@ -183,23 +183,13 @@ async fn say_goodbye(side: Side, control: &mut Framed, error: Option<CodedError>
 }
 
 async fn to_standby(control: &mut Framed, message: FromSource) -> Result<(), CodedError> {
-    let version = VERSIONS.newest();
-    let payload = message
-        .to_payload(version)
-        .map_err(|error| link_lost(&error))?;
-    let sent = control
-        .sender
-        .send(FromSource::FRAME_KIND, version, &payload);
-    sent.await.map_err(|error| link_lost(&error))
+    let payload = message.to_payload(VERSIONS.newest());
+    let sent = send_message(&mut control.sender, FromSource::FRAME_KIND, payload).await;
+    sent.map_err(|error| link_lost(&*error))
 }
 
 async fn to_primary(control: &mut Framed, message: FromTarget) -> Result<(), CodedError> {
-    let version = VERSIONS.newest();
-    let payload = message
-        .to_payload(version)
-        .map_err(|error| link_lost(&error))?;
-    let sent = control
-        .sender
-        .send(FromTarget::FRAME_KIND, version, &payload);
-    sent.await.map_err(|error| link_lost(&error))
+    let payload = message.to_payload(VERSIONS.newest());
+    let sent = send_message(&mut control.sender, FromTarget::FRAME_KIND, payload).await;
+    sent.map_err(|error| link_lost(&*error))
 }

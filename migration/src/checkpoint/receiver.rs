@@ -1,6 +1,6 @@
 //! The standby's end of the bulk stream. After seeding, memory changes only by whole checkpoints.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use godwit_proto::codes::CodedError;
@@ -11,6 +11,7 @@ use super::{
     parse_header, violation,
 };
 use crate::driver::digest_seed;
+use crate::locked;
 use crate::page::{BatchReader, DigestTable, PAGE_VERSIONS, PageDecoder};
 use crate::ports::{GuestMemory, PAGE_BYTES, PortError};
 use crate::transport::BulkReceiver;
@@ -104,11 +105,7 @@ impl CheckpointReceiver {
     /// The device state of the last checkpoint that was applied.
     #[must_use]
     pub fn state(&self) -> Vec<u8> {
-        self.image
-            .state
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)[..self.state_bytes]
-            .to_vec()
+        locked(&self.image.state)[..self.state_bytes].to_vec()
     }
 }
 
@@ -151,7 +148,7 @@ impl Image {
         length: usize,
         act: impl FnOnce(&mut [u8]),
     ) -> Result<(), PortError> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = locked(&self.state);
         let from = page as usize * PAGE_BYTES;
         act(state
             .get_mut(from..from + length)

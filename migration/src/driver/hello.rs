@@ -22,16 +22,10 @@ pub async fn settle(control: &mut Framed) -> Result<u16, CodedError> {
         CodedError::from_error(ErrorCode::PeerProtocol, error)
             .with_fix("run compatible versions of Godwit on both hosts")
     };
-    control
-        .sender
-        .send_hello(VERSIONS)
-        .await
-        .map_err(|error| failed(&error))?;
-    let frame = control
-        .receiver
-        .receive(PATIENCE)
-        .await
-        .map_err(|error| failed(&error))?;
+    let sent = control.sender.send_hello(VERSIONS).await;
+    sent.map_err(|error| failed(&error))?;
+    let frame = control.receiver.receive(PATIENCE).await;
+    let frame = frame.map_err(|error| failed(&error))?;
     if frame.kind != FrameKind::Hello {
         let text = format!(
             "expected a hello message from the peer, got {:?}",

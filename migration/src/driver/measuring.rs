@@ -5,7 +5,7 @@
 //! round are kept here, and join those that are collected at its end. If the guest outruns the link, they are left out of
 //! the round under way.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use tokio::task::spawn_blocking;
@@ -13,6 +13,7 @@ use tokio::task::spawn_blocking;
 use super::blocking::run_beside;
 use super::rounds::UnderWay;
 use crate::PageSet;
+use crate::locked;
 use crate::ports::{DirtyLog, PortError};
 use crate::source::RoundSoFar;
 
@@ -61,10 +62,6 @@ impl MeasuredLog {
         })
     }
 
-    fn round(&self) -> MutexGuard<'_, Round> {
-        self.round.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Arms `pages`. The connections on this thread keep working if that takes long.
     pub(super) fn arm(&self, pages: &PageSet) -> Result<(), PortError> {
         run_beside(pages.count() > QUICKLY_ARMED_PAGES, || self.log.arm(pages))
@@ -72,12 +69,12 @@ impl MeasuredLog {
 
     /// The dirty log was armed for a round, which begins.
     pub(super) fn round_begins(&self) {
-        self.round().written = Some(PageSet::empty(self.pages));
+        locked(&self.round).written = Some(PageSet::empty(self.pages));
     }
 
     /// Ends the round, if one is under way, and returns all pages that were written since they were armed.
     pub(super) fn collect(&self) -> Result<PageSet, PortError> {
-        let mut round = self.round();
+        let mut round = locked(&self.round);
         let written = round.written.take();
         let mut written = written.unwrap_or_else(|| PageSet::empty(self.pages));
         self.log.collect(&mut written)?;
@@ -90,7 +87,7 @@ impl MeasuredLog {
         sent: UnderWay,
         report: impl FnOnce(RoundSoFar) + Send + 'static,
     ) {
-        let mut round = self.round();
+        let mut round = locked(&self.round);
         let is_due = !round.is_measured && Instant::now() >= round.due;
         if round.written.is_none() || !is_due || sent.took() < SOONEST {
             return;
@@ -106,7 +103,7 @@ impl MeasuredLog {
     }
 
     fn look(&self, sent: &UnderWay) -> Option<RoundSoFar> {
-        let mut round = self.round();
+        let mut round = locked(&self.round);
         round.is_measured = false;
         let begin = Instant::now();
         let written = round.written.as_mut()?;

@@ -36,9 +36,12 @@ pub use hello::settle;
 pub use source::{Controls, Reconnect, SourceGuest, Window, forecast, migrate};
 pub use target::{FirstFrame, Prepared, TargetHost, Watched, receive};
 
-use godwit_proto::migrate::Offer;
+use godwit_proto::frame::FrameKind;
+use godwit_proto::migrate::{MessageError, Offer, VERSIONS};
 
 use crate::page::DigestSeed;
+use crate::ports::PortError;
+use crate::transport::FrameSender;
 
 /// The most messages and groups of batches of a peer that wait for the machine. Beyond that, QUIC's flow control
 /// holds the peer back.
@@ -66,4 +69,13 @@ pub(crate) fn digest_seed(offer: &Offer) -> DigestSeed {
 /// allocator keeps freed memory.
 fn prefault_heap() {
     drop(std::hint::black_box(vec![1_u8; 256 << 10]));
+}
+
+/// Sends the payload of a message, which was encoded for the newest version.
+pub(crate) async fn send_message(
+    stream: &mut FrameSender,
+    kind: FrameKind,
+    payload: Result<Vec<u8>, MessageError>,
+) -> Result<(), PortError> {
+    Ok(stream.send(kind, VERSIONS.newest(), &payload?).await?)
 }

@@ -1,6 +1,6 @@
 //! The source's driver: migrates a running guest to another host.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use godwit_proto::codes::{CodedError, ErrorCode};
@@ -18,11 +18,13 @@ use super::rounds::Rounds;
 use super::source_inbox::{Happening, from_target, listen};
 use super::untouched::{hole_at, leave_out_untouched, pages_to_sample};
 use super::{
-    MAX_HEARD, UNHURRIED_ROUND, digest_seed, first_frame, handover_gate, prefault_heap, verify,
+    MAX_HEARD, UNHURRIED_ROUND, digest_seed, first_frame, handover_gate, prefault_heap,
+    send_message, verify,
 };
 use crate::PageSet;
 use crate::fault::Faults;
 use crate::forecast::Forecast;
+use crate::locked;
 use crate::options::Options;
 use crate::page::{CodecChooser, DEFAULT_COPIES_BYTES, DigestTable, SentPages};
 use crate::ports::{DirtyLog, GuestMemory, Pausable, PortError, Threads};
@@ -87,6 +89,7 @@ const FAREWELL: Duration = Duration::from_secs(5);
 const PROGRESS_EVERY: Duration = Duration::from_millis(200);
 
 /// What is needed to dial the target again after the link was cut.
+#[derive(Clone)]
 pub struct Reconnect {
     /// The dialer that made the first link.
     pub dialer: Arc<Dialer>,
@@ -125,13 +128,10 @@ pub async fn forecast(
         let _ = timeout(FAREWELL, driver.closed_there()).await;
     }
     driver.end().await;
-    match machine.forecast() {
-        Some(forecast) => Ok(forecast.clone()),
-        None => {
-            let outcome = machine.receipt().outcome;
-            Err(outcome.map_or_else(Vec::new, |outcome| outcome.errors().to_vec()))
-        }
-    }
+    machine.forecast().cloned().ok_or_else(|| {
+        let outcome = machine.receipt().outcome;
+        outcome.map_or_else(Vec::new, |outcome| outcome.errors().to_vec())
+    })
 }
 
 /// Migrates `guest` over `link` and returns the receipt when the migration has ended, whatever the
@@ -402,10 +402,7 @@ impl Driver {
 
     fn redial(&mut self) {
         self.disconnect();
-        let (dialer, addresses) = (
-            self.reconnect.dialer.clone(),
-            self.reconnect.addresses.clone(),
-        );
+        let Reconnect { dialer, addresses } = self.reconnect.clone();
         let sender = self.sender.clone();
         self.redialling = Some(tokio::spawn(async move {
             // The task is aborted at the end of the migration, which the recovery window bounds.
@@ -456,7 +453,7 @@ impl Driver {
                     let (log, over) = (self.guest.log.clone(), self.log_over.clone());
                     let (memory, first_pages) = (self.guest.memory.clone(), self.first_pages);
                     self.work(Step::StartDirtyLog, move || {
-                        let over = over.lock().unwrap_or_else(PoisonError::into_inner);
+                        let over = locked(&over);
                         if !*over {
                             log.start()?;
                         }
@@ -506,7 +503,7 @@ impl Driver {
                 Command::StopDirtyLog => {
                     let (log, over) = (self.guest.log.clone(), self.log_over.clone());
                     spawn_blocking(move || {
-                        *over.lock().unwrap_or_else(PoisonError::into_inner) = true;
+                        *locked(&over) = true;
                         if let Err(error) = log.stop() {
                             tracing::warn!(%error, "cannot stop dirty page tracking");
                         }
@@ -537,40 +534,25 @@ impl Driver {
         let Some(window) = &self.window else {
             return self.tell(Event::WindowOpened);
         };
-        let (guest, sender) = (self.guest.guest.clone(), self.sender.clone());
+        let guest = self.guest.guest.clone();
         let gate = handover_gate::pass(guest, window.clone(), self.downtime_limit);
-        tokio::spawn(async move {
-            let step = Step::OpenWindow;
-            let event = match gate.await {
-                Ok(()) => Event::WindowOpened,
-                Err(error) => Event::Failed { step, error },
-            };
-            let _ = sender.send(Happening::Event(event));
-        });
+        self.await_step(Step::OpenWindow, gate, |()| Event::WindowOpened);
     }
 
     /// Applies the current throttle of each vCPU.
     fn throttle(&self) {
         tracing::debug!(shares = ?self.shares, "vCPUs are slowed");
         if let Err(error) = (self.guest.throttle)(self.shares.of_each()) {
-            self.failed(Step::SetThrottle, &*error);
+            self.tell(done(Step::SetThrottle, Err(error)));
         }
     }
 
     async fn say(&mut self, message: &FromSource) {
         let Some(live) = &mut self.live else { return };
-        let version = VERSIONS.newest();
-        let sent = match message.to_payload(version) {
-            Ok(payload) => live
-                .control
-                .send(FrameKind::FromSource, version, &payload)
-                .await
-                .map_err(|error| error.to_string()),
-            Err(error) => Err(error.to_string()),
-        };
-        if let Err(error) = sent {
-            tracing::debug!(error, "the target cannot be told");
-            let cause = CodedError::new(ErrorCode::LinkLost, error);
+        let payload = message.to_payload(VERSIONS.newest());
+        if let Err(error) = send_message(&mut live.control, FrameKind::FromSource, payload).await {
+            tracing::debug!(%error, "the target cannot be told");
+            let cause = CodedError::new(ErrorCode::LinkLost, error.to_string());
             self.tell_of_link(Event::LinkFailed(cause));
         }
     }
@@ -592,24 +574,15 @@ impl Driver {
             leave_out_untouched(&mut pages, &*self.guest.memory);
         }
         if let Err(error) = armed {
-            return self.failed(Step::SendRound, &*error);
+            return self.tell(done(Step::SendRound, Err(error)));
         }
         let guests_first = kind == RoundKind::Copy && round == UNHURRIED_ROUND && !self.urgent;
         self.guest.threads.let_guests_go_first(guests_first);
         if kind == RoundKind::Copy {
             self.log.round_begins();
         }
-        let (sending, sender) = (live.rounds.send(round, pages, within), self.sender.clone());
-        tokio::spawn(async move {
-            let event = match sending.await {
-                Ok(sent) => Event::RoundSent(sent),
-                Err(error) => Event::Failed {
-                    step: Step::SendRound,
-                    error,
-                },
-            };
-            let _ = sender.send(Happening::Event(event));
-        });
+        let sending = live.rounds.send(round, pages, within);
+        self.await_step(Step::SendRound, sending, Event::RoundSent);
     }
 
     /// Sends pages in post-copy: requested ones at once on the fault stream, others as a push.
@@ -652,10 +625,17 @@ impl Driver {
         });
     }
 
-    fn failed(&self, step: Step, error: &(dyn std::error::Error + 'static)) {
-        self.tell(Event::Failed {
-            step,
-            error: CodedError::from_error(ErrorCode::Other, error),
+    /// Awaits `work` in a task of its own and reports its event.
+    fn await_step<T: 'static>(
+        &self,
+        step: Step,
+        work: impl Future<Output = Result<T, CodedError>> + Send + 'static,
+        event: fn(T) -> Event,
+    ) {
+        let sender = self.sender.clone();
+        tokio::spawn(async move {
+            let failed = |error| Event::Failed { step, error };
+            let _ = sender.send(Happening::Event(work.await.map_or_else(failed, event)));
         });
     }
 

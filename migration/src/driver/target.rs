@@ -14,7 +14,7 @@ use super::fault_around::FaultAround;
 use super::first_frame::WATCH;
 use super::pages::{Destination, Reader};
 use super::target_inbox::{Events, Happening, Told, await_again, hearing, listen};
-use super::{UNHURRIED_ROUND, digest_seed, prefault_heap, verify};
+use super::{UNHURRIED_ROUND, digest_seed, prefault_heap, send_message, verify};
 use crate::PageSet;
 use crate::fault::Faults;
 use crate::page::DigestTable;
@@ -268,8 +268,7 @@ impl Driver {
             Happening::Link(link) => {
                 if self.live.is_some() {
                     self.disconnect();
-                    let commands = machine.handle(Event::LinkLost, now);
-                    self.carry_out(commands).await;
+                    self.carry_out(machine.handle(Event::LinkLost, now)).await;
                 }
                 self.connect(*link);
                 self.read_pages();
@@ -283,8 +282,7 @@ impl Driver {
             live.peer.end_pre_copy();
         }
         self.share_processors(&event);
-        let commands = machine.handle(event, now);
-        self.carry_out(commands).await;
+        self.carry_out(machine.handle(event, now)).await;
     }
 
     fn share_processors(&mut self, event: &Event) {
@@ -438,14 +436,7 @@ impl Driver {
         let Some((bulk, faults)) = live.pages.take() else {
             return;
         };
-        let reader = |stream| {
-            Reader::new(
-                stream,
-                destination,
-                live.events.clone(),
-                self.faults.clone(),
-            )
-        };
+        let reader = |stream| Reader::new(stream, destination, &live.events, &self.faults);
         self.readers.spawn(reader(u16::MAX).serve_faults(faults));
         for (stream, bulk) in (0..).zip(bulk) {
             let runtime = bulk.runtime().clone();
@@ -483,12 +474,8 @@ impl Driver {
     /// Requests pages that a vCPU or device waits for.
     async fn request(&mut self, run: PageRun) {
         let Some(live) = &mut self.live else { return };
-        send(
-            &mut live.faults,
-            &live.events,
-            &FromTarget::PageRequest(run),
-        )
-        .await;
+        let request = FromTarget::PageRequest(run);
+        send(&mut live.faults, &live.events, &request).await;
     }
 
     fn prepare(&self, offer: Box<Offer>) {
@@ -541,9 +528,7 @@ impl Driver {
                     Arrival::Fault(page) => {
                         let (one, more) = around.fault(page);
                         tell(Event::Fault(one));
-                        if let Some(more) = more {
-                            tell(Event::Fault(more));
-                        }
+                        more.into_iter().map(Event::Fault).for_each(tell);
                     }
                     Arrival::Failed(error) => tell(Event::Failed {
                         step: Step::InstallPages,
@@ -626,17 +611,10 @@ fn done(step: Step, result: Result<Event, PortError>) -> Event {
 
 /// Sends a message; if that fails, the link counts as lost.
 async fn send(stream: &mut FrameSender, events: &Events, message: &FromTarget) {
-    let version = VERSIONS.newest();
-    let sent = match message.to_payload(version) {
-        Ok(payload) => stream
-            .send(FrameKind::FromTarget, version, &payload)
-            .await
-            .map_err(|error| error.to_string()),
-        Err(error) => Err(error.to_string()),
-    };
-    if let Err(error) = sent {
-        tracing::debug!(error, "the source cannot be told");
-        let failed = Event::LinkFailed(CodedError::new(ErrorCode::LinkLost, error));
+    let payload = message.to_payload(VERSIONS.newest());
+    if let Err(error) = send_message(stream, FrameKind::FromTarget, payload).await {
+        tracing::debug!(%error, "the source cannot be told");
+        let failed = Event::LinkFailed(CodedError::new(ErrorCode::LinkLost, error.to_string()));
         events.tell(Happening::FromLink(events.number, failed));
     }
 }

@@ -1,7 +1,7 @@
 //! Messages and links that reach the target's driver. Each link has a number.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use std::vec::Drain;
 
@@ -13,6 +13,7 @@ use super::MAX_HEARD;
 use super::hello::settle;
 use super::pages::Destination;
 use super::target::Prepared;
+use crate::locked;
 use crate::target::Event;
 use crate::transport::{CloseCode, FrameReceiver, Peer, Receiver, TargetLink, TransportError};
 
@@ -135,19 +136,14 @@ impl Events {
 
     /// Reports a batch that was applied, perhaps later: nothing waits for it before the source says that its round ends.
     pub(super) fn tell_of_batch(&self, applied: Event) {
-        self.release(self.held().batch(applied, Instant::now()));
+        self.release(locked(&self.told.backlog.held).batch(applied, Instant::now()));
     }
 
     /// Reports an event of the control stream, after the batches that were applied before it.
     fn tell_of_control(&self, event: Event) {
-        let mut held = self.held();
+        let mut held = locked(&self.told.backlog.held);
         self.release(held.control(&event, Instant::now()));
         self.tell(Happening::FromLink(self.number, event));
-    }
-
-    fn held(&self) -> MutexGuard<'_, Held> {
-        let held = self.told.backlog.held.lock();
-        held.unwrap_or_else(PoisonError::into_inner)
     }
 
     fn release(&self, batches: Drain<'_, Event>) {
@@ -233,16 +229,11 @@ pub(super) async fn listen(mut control: FrameReceiver, events: Events) {
             Err(error @ TransportError::Frame { .. }) => {
                 return events.tell(events.malformed(&error));
             }
-            Err(
-                TransportError::Closed {
-                    code: CloseCode::Done,
-                    ..
-                }
-                | TransportError::StreamEnded {
-                    code: CloseCode::Done,
-                    ..
-                },
-            ) => return events.tell(Happening::Closed(events.number)),
+            Err(TransportError::Closed { code, .. } | TransportError::StreamEnded { code, .. })
+                if code == CloseCode::Done =>
+            {
+                return events.tell(Happening::Closed(events.number));
+            }
             Err(error) => {
                 tracing::debug!(%error, "the link to the source has ended");
                 Event::LinkFailed(CodedError::from_error(ErrorCode::LinkLost, &error))

@@ -171,21 +171,15 @@ impl LoopCount {
 mod tests {
     use super::*;
 
-    /// A source whose loops each move `LOOP` bytes a second if nothing holds them back.
-    #[derive(Clone, Copy)]
-    struct Host {
-        idle_processors: usize,
-        link: f64,
-    }
-
+    /// Bytes a second that a loop moves if nothing holds it back.
     const LOOP: f64 = 1e9;
 
     /// Lets `periods` pass; returns the number of loops in each.
-    fn run(loops: &mut LoopCount, host: Host, periods: usize) -> Vec<usize> {
+    fn run(loops: &mut LoopCount, idle_processors: usize, link: f64, periods: usize) -> Vec<usize> {
         let one = |_| {
             let count = loops.count();
-            let served = count.min(host.idle_processors) as f64;
-            let rate = (served.max(0.1) * LOOP).min(host.link);
+            let served = count.min(idle_processors) as f64;
+            let rate = (served.max(0.1) * LOOP).min(link);
             let busy = PERIOD.mul_f64(rate / LOOP);
             let bytes = (rate * PERIOD.as_secs_f64()) as u64;
             let work = Work {
@@ -193,7 +187,7 @@ mod tests {
                 wire_bytes: bytes,
                 encoding: busy.mul_f64(count as f64 / served.max(0.1)),
                 on_processor: busy,
-                waited: match rate < host.link {
+                waited: match rate < link {
                     true => Duration::ZERO,
                     false => (PERIOD * count as u32).saturating_sub(busy),
                 },
@@ -205,9 +199,9 @@ mod tests {
     }
 
     /// The number of loops in nine of ten periods at least, once there was time to find it.
-    fn usual(loops: &mut LoopCount, host: Host) -> usize {
-        run(loops, host, 200);
-        let mut counts = run(loops, host, 400);
+    fn usual(loops: &mut LoopCount, idle_processors: usize, link: f64) -> usize {
+        run(loops, idle_processors, link, 200);
+        let mut counts = run(loops, idle_processors, link, 400);
         counts.sort_unstable();
         assert_eq!(counts[20], counts[380], "{counts:?}");
         counts[200]
@@ -224,11 +218,7 @@ mod tests {
             (2, 12.5e9, 2),
             (0, 12.5e9, 1),
         ] {
-            let host = Host {
-                idle_processors,
-                link,
-            };
-            let found = usual(&mut LoopCount::new(1, 8), host);
+            let found = usual(&mut LoopCount::new(1, 8), idle_processors, link);
             assert_eq!(found, expected, "{idle_processors} idle, {link} B/s");
         }
     }
@@ -236,25 +226,16 @@ mod tests {
     #[test]
     fn no_loop_is_tried_on_a_narrow_link_or_a_busy_host() {
         for (idle_processors, link) in [(16, 125e6), (0, 12.5e9)] {
-            let host = Host {
-                idle_processors,
-                link,
-            };
-            assert_eq!(run(&mut LoopCount::new(1, 8), host, 100), [1; 100]);
+            let counts = run(&mut LoopCount::new(1, 8), idle_processors, link, 100);
+            assert_eq!(counts, [1; 100]);
         }
     }
 
     #[test]
     fn guests_get_their_processors_back_at_once_and_each_address_keeps_a_loop() {
         let mut loops = LoopCount::new(2, 8);
-        let mut host = Host {
-            idle_processors: 8,
-            link: 100e9,
-        };
-        assert_eq!(run(&mut loops, host, 20)[19], 8);
-        host.idle_processors = 0;
-        assert_eq!(run(&mut loops, host, 9), [8, 7, 6, 5, 4, 3, 2, 2, 2]);
-        host.idle_processors = 8;
-        assert_eq!(usual(&mut loops, host), 8);
+        assert_eq!(run(&mut loops, 8, 100e9, 20)[19], 8);
+        assert_eq!(run(&mut loops, 0, 100e9, 9), [8, 7, 6, 5, 4, 3, 2, 2, 2]);
+        assert_eq!(usual(&mut loops, 8, 100e9), 8);
     }
 }

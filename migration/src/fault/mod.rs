@@ -92,10 +92,7 @@ impl Faults {
     /// carry it out. `None` means that it has failed; the machine was told, if it learns of such
     /// failures at all.
     pub(crate) async fn before<C: Struck>(&self, command: C, tell: impl Fn(C::Event)) -> Option<C> {
-        if self.0.is_none() {
-            return Some(command);
-        }
-        let Some(step) = command.step() else {
+        let Some(step) = self.0.as_ref().and_then(|_| command.step()) else {
             return Some(command);
         };
         for strike in self.due(step) {
@@ -137,17 +134,14 @@ impl Faults {
     }
 
     async fn strike(&self, injection: Injection) -> Result<(), CodedError> {
+        let injected = |code| CodedError::new(code, format!("injected at {}", injection.step));
         let failed = |code, errno: Errno| {
-            let error = io::Error::from(errno);
-            let mut coded = CodedError::new(code, format!("injected at {}", injection.step));
-            coded.causes.push(error.to_string());
+            let mut coded = injected(code);
+            coded.causes.push(io::Error::from(errno).to_string());
             Err(coded)
         };
         match injection.fault {
-            Fault::Error => Err(CodedError::new(
-                ErrorCode::Other,
-                format!("injected at {}", injection.step),
-            )),
+            Fault::Error => Err(injected(ErrorCode::Other)),
             Fault::DiskFull => failed(ErrorCode::DiskIo, Errno::NOSPC),
             Fault::OutOfMemory => failed(ErrorCode::Memory, Errno::NOMEM),
             Fault::Delay(time) => {

@@ -128,35 +128,29 @@ impl FromStr for Injection {
     type Err = PlanError;
 
     fn from_str(text: &str) -> Result<Self, PlanError> {
-        let (step, fault) = text.split_once('=').ok_or_else(|| PlanError::Form {
-            text: text.to_owned(),
-        })?;
+        let malformed = || PlanError::Form { text: text.into() };
+        let (step, fault) = text.split_once('=').ok_or_else(malformed)?;
         let (step, occurrence) = match step.split_once('@') {
             Some((step, number)) => (step, number.parse().ok()),
             None => (step, Some(NonZeroU32::MIN)),
         };
-        let injection = Self {
-            step: step.parse()?,
-            occurrence: occurrence.ok_or_else(|| PlanError::Form {
-                text: text.to_owned(),
-            })?,
-            fault: fault.parse()?,
-        };
-        if injection.fault.fails_the_step() && injection.step.on_error() == OnError::Never {
-            return Err(PlanError::CannotFail {
-                step: injection.step,
-            });
+        let step: Step = step.parse()?;
+        let occurrence = occurrence.ok_or_else(malformed)?;
+        let fault: Fault = fault.parse()?;
+        if fault.fails_the_step() && step.on_error() == OnError::Never {
+            return Err(PlanError::CannotFail { step });
         }
-        let beside = matches!(injection.step, Step::ApplyBatch | Step::InstallPages);
-        if injection.fault == Fault::Cancel && beside {
-            return Err(PlanError::NotThere {
-                step: injection.step,
-            });
+        if fault == Fault::Cancel && matches!(step, Step::ApplyBatch | Step::InstallPages) {
+            return Err(PlanError::NotThere { step });
         }
-        if injection.fault == Fault::Hold && injection.step.side() == Side::Target {
+        if fault == Fault::Hold && step.side() == Side::Target {
             return Err(PlanError::HoldOnTarget);
         }
-        Ok(injection)
+        Ok(Self {
+            step,
+            occurrence,
+            fault,
+        })
     }
 }
 
@@ -239,43 +233,28 @@ mod tests {
 
     #[test]
     fn what_makes_no_sense_is_refused_for_its_reason() {
-        let error = |text: &str| text.parse::<Injection>().unwrap_err();
+        let refused = |text: &str, expected: PlanError| {
+            assert_eq!(text.parse::<Injection>(), Err(expected), "{text}");
+        };
         for text in ["", "kill", "source:finish@0=kill", "source:finish@x=kill"] {
-            assert!(matches!(error(text), PlanError::Form { .. }), "{text}");
+            refused(text, PlanError::Form { text: text.into() });
         }
-        for text in ["=kill", "finish=kill", "host:finish=kill", "source:=kill"] {
-            assert!(
-                matches!(error(text), PlanError::NoSuchStep { .. }),
-                "{text}"
-            );
+        for step in ["", "finish", "host:finish", "source:"].map(String::from) {
+            refused(&format!("{step}=kill"), PlanError::NoSuchStep { step });
         }
-        for fault in ["", "kill:1s", "delay", "explode"] {
+        for fault in ["", "kill:1s", "delay", "explode"].map(String::from) {
             let text = format!("source:finish={fault}");
-            assert!(
-                matches!(error(&text), PlanError::NoSuchFault { .. }),
-                "{text}"
-            );
+            refused(&text, PlanError::NoSuchFault { fault });
         }
         for time in ["", "5", "-1s", "ms", "99999999999999999999s", "86401s"] {
             let text = format!("source:finish=delay:{time}");
-            assert!(
-                matches!(error(&text), PlanError::NoSuchTime { .. }),
-                "{text}"
-            );
+            refused(&text, PlanError::NoSuchTime { time: time.into() });
         }
-        assert_eq!(
-            error("target:apply-batch=cancel"),
-            PlanError::NotThere {
-                step: Step::ApplyBatch
-            }
-        );
-        assert_eq!(error("target:prepare=hold"), PlanError::HoldOnTarget);
-        assert_eq!(
-            error("target:discard=error"),
-            PlanError::CannotFail {
-                step: Step::Discard
-            }
-        );
+        let step = Step::ApplyBatch;
+        refused("target:apply-batch=cancel", PlanError::NotThere { step });
+        refused("target:prepare=hold", PlanError::HoldOnTarget);
+        let step = Step::Discard;
+        refused("target:discard=error", PlanError::CannotFail { step });
     }
 
     #[test]

@@ -19,11 +19,8 @@ impl fmt::Display for Receipt {
             }
         }
         let outcome = self.outcome.as_ref();
-        writeln!(
-            f,
-            "outcome    {}",
-            outcome.map_or("in progress", Outcome::name)
-        )?;
+        let name = outcome.map_or("in progress", Outcome::name);
+        writeln!(f, "outcome    {name}")?;
         for error in outcome.map_or(&[][..], Outcome::errors) {
             writeln!(f, "           {error}")?;
         }
@@ -42,12 +39,8 @@ impl fmt::Display for Receipt {
                 Ms(blackout.wire),
                 Ms(blackout.resume),
             )?;
-            if let Some(outside) = blackout.outside {
-                writeln!(
-                    f,
-                    "           {} until the first network frame",
-                    Ms(outside)
-                )?;
+            if let Some(outside) = blackout.outside.map(Ms) {
+                writeln!(f, "           {outside} until the first network frame")?;
             }
         }
         writeln!(
@@ -80,12 +73,8 @@ impl fmt::Display for Receipt {
             )?;
         }
         for time in &self.phases {
-            writeln!(
-                f,
-                "phase      {:>12}  {}",
-                Ms(time.began),
-                phase(time.phase)
-            )?;
+            let began = Ms(time.began);
+            writeln!(f, "phase      {began:>12}  {}", phase(time.phase))?;
         }
         self.write_rounds(f)
     }

@@ -353,7 +353,7 @@ fn any_target_event(random: &mut Random) -> target::Event {
 /// The answers of driver and source if all goes well.
 fn target_answer(command: &target::Command, mode: Mode, compare: bool) -> Vec<target::Event> {
     use target::{Command as C, Event as E};
-    let control = |message| E::Control(message);
+    let control = E::Control;
     match command {
         C::Prepare(_) => vec![E::Prepared(Accept::default())],
         C::SendControl(FromTarget::Accept(_)) => {
@@ -447,7 +447,7 @@ fn drive_target(seed: u64) -> Reached {
             }
             pool.extend(target_answer(&command, mode, compare));
         }
-        let _ = (target.deadline(), target.missing_pages());
+        let _ = target.deadline();
     }
     reached
 }

@@ -4,13 +4,12 @@ mod link;
 mod source_host;
 mod target_host;
 
-use std::cmp::Reverse;
-use std::collections::BinaryHeap;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{GuestId, MigrationId};
-use godwit_proto::migrate::{FromSource, FromTarget, Mode, Offer, PageRun};
+use godwit_proto::migrate::{Mode, Offer, PageRun};
 
 use self::source_host::Sending;
 use super::guest::{Memory, PAGES};
@@ -38,23 +37,15 @@ enum Happening {
     SourceDid(source::Command),
     Target(target::Event),
     TargetDid(target::Command),
-    ToSource(u32, FromTarget),
-    ToTarget(u32, FromSource),
+    /// It happens only if the connection of this number is still up.
+    OverLink(u32, Box<Happening>),
     /// The source's driver reads and sends the next batch of the round.
     NextBatch(u32),
-    Batch {
-        connection: u32,
-        round: u32,
-        stream: u16,
-        pages: Vec<(u64, u64)>,
-    },
-    Pages {
-        connection: u32,
-        pages: Vec<(u64, u64)>,
-        run: PageRun,
-    },
-    SourceSeesCut(u32),
-    TargetSeesCut(u32),
+    /// The round, the stream, and the pages with their content.
+    Batch(u32, u16, Vec<(u64, u64)>),
+    Pages(PageRun, Vec<(u64, u64)>),
+    /// It happens only if the connection of this number is cut and not replaced.
+    AfterCut(u32, Box<Happening>),
     Connected,
 }
 
@@ -78,8 +69,9 @@ pub(crate) struct World {
     pub(crate) finished_at: Option<Duration>,
     /// The longest time that a vCPU waited for a page.
     pub(crate) longest_fault: Duration,
-    queue: BinaryHeap<(Reverse<Duration>, Reverse<u64>, usize)>,
-    happenings: Vec<Option<Happening>>,
+    queue: BTreeMap<(Duration, u64), Happening>,
+    /// The number of happenings so far, which orders those of the same time.
+    queued: u64,
     random: Random,
     guest_at: Duration,
     pub(crate) throttle: u64,
@@ -121,14 +113,9 @@ impl World {
             asked_by: "sim".into(),
             why: "test".into(),
         };
+        let ram_pages = PAGES - setup.disk_pages;
         let (source, commands) = match setup.survey {
-            Some(watch) => Source::survey(
-                offer,
-                options,
-                watch,
-                PAGES - setup.disk_pages,
-                Duration::ZERO,
-            ),
+            Some(watch) => Source::survey(offer, options, watch, ram_pages, Duration::ZERO),
             None => Source::start(offer, options, request, Duration::ZERO),
         };
         let local = setup.mode == Mode::Local;
@@ -155,8 +142,8 @@ impl World {
             cancelled_at: None,
             finished_at: None,
             longest_fault: Duration::ZERO,
-            queue: BinaryHeap::new(),
-            happenings: Vec::new(),
+            queue: BTreeMap::new(),
+            queued: 0,
             guest_at: Duration::ZERO,
             throttle: 0,
             blocked: None,
@@ -171,7 +158,7 @@ impl World {
             sending: None,
             tokens: 0,
         };
-        world.source_memory.ram_pages = PAGES - world.setup.disk_pages;
+        world.source_memory.ram_pages = ram_pages;
         world.source_commands(commands);
         world
     }
@@ -179,7 +166,7 @@ impl World {
     /// Runs until nothing can happen any more.
     pub(crate) fn run(&mut self) {
         for _ in 0..MAX_STEPS {
-            let due = self.queue.peek().map(|(Reverse(at), ..)| *at);
+            let due = self.queue.first_key_value().map(|((at, _), _)| *at);
             let source_due = self.source.as_ref().and_then(Source::deadline);
             let target_due = self.target.as_ref().and_then(Target::deadline);
             let Some(next) = [due, source_due, target_due].into_iter().flatten().min() else {
@@ -188,8 +175,7 @@ impl World {
             self.now = self.now.max(next);
             self.run_guest();
             if due == Some(next) {
-                let (.., index) = self.queue.pop().expect("peeked");
-                let happening = self.happenings[index].take().expect("happens once");
+                let (_, happening) = self.queue.pop_first().expect("one is due");
                 self.happen(happening);
             } else if source_due == Some(next) {
                 self.source_event(source::Event::Tick);
@@ -223,10 +209,8 @@ impl World {
     }
 
     fn at(&mut self, time: Duration, happening: Happening) {
-        self.happenings.push(Some(happening));
-        let index = self.happenings.len() - 1;
-        self.queue
-            .push((Reverse(time), Reverse(index as u64), index));
+        self.queued += 1;
+        self.queue.insert((time, self.queued), happening);
     }
 
     fn run_guest(&mut self) {
@@ -258,33 +242,18 @@ impl World {
             Happening::Target(event) => self.target_event(event),
             Happening::SourceDid(command) => self.source_did(command),
             Happening::TargetDid(command) => self.target_did(command),
-            Happening::ToSource(connection, message) if self.is_connected(connection) => {
-                self.source_event(source::Event::Control(message));
-            }
-            Happening::ToTarget(connection, message) if self.is_connected(connection) => {
-                self.target_event(target::Event::Control(message));
+            Happening::OverLink(connection, sent)
+                if self.link_up && connection == self.connection =>
+            {
+                self.happen(*sent);
             }
             Happening::NextBatch(token) => self.next_batch(token),
-            Happening::Batch {
-                connection,
-                round,
-                stream,
-                pages,
-            } if self.is_connected(connection) => self.apply_batch(round, stream, &pages),
-            Happening::Pages {
-                connection,
-                pages,
-                run,
-            } if self.is_connected(connection) => self.install(&pages, run),
-            Happening::SourceSeesCut(connection)
-                if connection == self.connection && !self.link_up =>
+            Happening::Batch(round, stream, pages) => self.apply_batch(round, stream, &pages),
+            Happening::Pages(run, pages) => self.install(&pages, run),
+            Happening::AfterCut(connection, seen)
+                if !self.link_up && connection == self.connection =>
             {
-                self.source_event(source::Event::LinkLost);
-            }
-            Happening::TargetSeesCut(connection)
-                if connection == self.connection && !self.link_up =>
-            {
-                self.target_event(target::Event::LinkLost);
+                self.happen(*seen);
             }
             Happening::Connected => self.connected(),
             _ => {}
@@ -339,10 +308,9 @@ impl World {
             }
             None => {}
         }
-        let alive = if at_source {
-            self.source.is_some()
-        } else {
-            self.target.is_some()
+        let alive = match at_source {
+            true => self.source.is_some(),
+            false => self.target.is_some(),
         };
         alive.then_some(false)
     }

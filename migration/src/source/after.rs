@@ -64,14 +64,8 @@ impl After {
         core.out.push(Command::Relinquish(core.offer.epoch));
         let epoch = core.offer.epoch;
         core.send(FromSource::Relinquish { epoch });
-        core.shown(
-            if plan.is_some() {
-                Shown::PostCopy
-            } else {
-                Shown::HandedOver
-            },
-            core.now,
-        );
+        let phase = plan.as_ref().map_or(Shown::HandedOver, |_| Shown::PostCopy);
+        core.shown(phase, core.now);
         Phase::After(Self {
             plan,
             pushes: Vec::new(),
@@ -97,11 +91,9 @@ impl After {
 
     pub(super) fn handle(mut self, event: Event, core: &mut Core) -> Phase {
         match event {
+            // A message from the old connection.
+            Event::Control(_) if matches!(self.link, Link::Redialling) => {}
             Event::Control(message) => {
-                if matches!(self.link, Link::Redialling) {
-                    // A message from the old connection.
-                    return Phase::After(self);
-                }
                 self.deadline = core.now + core.options.recovery_window;
                 return self.control(message, core);
             }
@@ -149,9 +141,7 @@ impl After {
     fn control(mut self, message: FromTarget, core: &mut Core) -> Phase {
         match message {
             FromTarget::Resumed(times) => {
-                if core.times.resumed.is_none() {
-                    core.times.resumed = Some((core.now, times));
-                }
+                core.times.resumed.get_or_insert((core.now, times));
                 if let Pushing::OnceItRuns = self.pushing {
                     self.pushing = Pushing::From(core.now + FIRST_PAGES);
                 }

@@ -58,13 +58,7 @@ impl PushPlan {
             let untouched = count.min(self.hole.end - first).min(MAX_HOLE_PAGES);
             to_boundary *= (untouched / PUSH_PAGES).max(1);
         }
-        let run = PageRun {
-            first,
-            count: count.min(to_boundary),
-        };
-        self.unsent.remove_run(run.first, run.count);
-        self.cursor = run.first + run.count;
-        Some(run)
+        Some(self.send(first, count.min(to_boundary)))
     }
 
     /// The pages to send for a request, also if a push has them under way: the fault stream may be
@@ -73,16 +67,13 @@ impl PushPlan {
         let end = wanted.first.checked_add(wanted.count)?;
         let (first, count) = self.missing.next_run(wanted.first)?;
         let end = end.min(first.saturating_add(count));
-        if first >= end {
-            return None;
-        }
-        let run = PageRun {
-            first,
-            count: (end - first).min(MAX_REQUEST_PAGES),
-        };
-        self.unsent.remove_run(run.first, run.count);
-        self.cursor = run.first + run.count;
-        Some(run)
+        (first < end).then(|| self.send(first, (end - first).min(MAX_REQUEST_PAGES)))
+    }
+
+    fn send(&mut self, first: u64, count: u64) -> PageRun {
+        self.unsent.remove_run(first, count);
+        self.cursor = first + count;
+        PageRun { first, count }
     }
 
     /// After a reconnect: marks all pages that have not arrived to be sent again (MIG-52).

@@ -60,12 +60,8 @@ impl GivingUp {
                 self.collecting = true;
                 core.out.push(Command::CollectDirty);
             }
-            Event::Dirty(mut dirty) if self.collecting => {
-                if dirty.capacity() != core.offer.pages {
-                    return core.protocol("a dirty log of another guest");
-                }
-                dirty.widen(core.options.unit_pages);
-                let mut new = dirty;
+            Event::Dirty(mut new) if self.collecting => {
+                new.widen(core.options.unit_pages);
                 new.subtract(&self.pending);
                 let left = new.count();
                 if left <= FEW_PAGES || left * 4 > self.announced * 3 || self.turns == MAX_TURNS {

@@ -27,9 +27,7 @@
 use std::time::Duration;
 
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::migrate::{
-    DigestMode, FromSource, FromTarget, MAX_REASONS, Mode, Offer, SwitchKind,
-};
+use godwit_proto::migrate::{FromSource, FromTarget, MAX_REASONS, Mode, Offer, SwitchKind};
 
 use super::after::After;
 use super::api::{Command, Event, Request, RoundKind, RoundSent, Step};
@@ -37,11 +35,12 @@ use super::core::Core;
 use super::stale::GivingUp;
 use super::survey::Survey;
 use super::switch::Switching;
-use crate::PageSet;
+use crate::fault::Side;
 use crate::forecast::Forecast;
 use crate::options::Options;
 use crate::policy::{Decision, Reason, RoundFacts};
 use crate::report::{Outcome, Phase as Shown, Progress, Receipt, RoundReport};
+use crate::{PageSet, link_lost};
 
 /// If the window took longer than this to open, another round follows (MIG-17).
 const WINDOW_IS_FRESH: Duration = Duration::from_millis(10);
@@ -158,23 +157,19 @@ impl Source {
             Event::Malformed(_) | Event::LinkFailed(_) if core.relinquished => Event::LinkLost,
             event => event,
         };
-        if let Event::Control(FromTarget::Ping { nonce }) = event {
-            return vec![Command::SendControl(FromSource::Pong { nonce })];
+        match event {
+            Event::Control(FromTarget::Ping { nonce }) => core.send(FromSource::Pong { nonce }),
+            Event::Control(FromTarget::Pong { .. }) => {}
+            Event::RoundMeasured(so_far) => core.measured(&so_far),
+            event => {
+                self.phase = match std::mem::replace(&mut self.phase, Phase::Finished) {
+                    Phase::Finished => Phase::Finished,
+                    Phase::Unwinding { outcome, tries } => unwinding(outcome, tries, event, core),
+                    Phase::After(after) => after.handle(event, core),
+                    before => Self::before_relinquish(before, event, core),
+                };
+            }
         }
-        if matches!(event, Event::Control(FromTarget::Pong { .. })) {
-            return Vec::new();
-        }
-        if let Event::RoundMeasured(so_far) = event {
-            core.measured(&so_far);
-            return Vec::new();
-        }
-        let phase = std::mem::replace(&mut self.phase, Phase::Finished);
-        self.phase = match phase {
-            Phase::Finished => Phase::Finished,
-            Phase::Unwinding { outcome, tries } => unwinding(outcome, tries, event, core),
-            Phase::After(after) => after.handle(event, core),
-            before => Self::before_relinquish(before, event, core),
-        };
         let commands = std::mem::take(&mut core.out);
         let last = commands
             .iter()
@@ -231,21 +226,26 @@ impl Source {
             }
             Event::LinkLost => {
                 core.link_up = false;
-                return core.stay(link_lost(None));
+                return core.stay(link_lost(Side::Target, None));
             }
             Event::LinkFailed(cause) => {
                 core.link_up = false;
-                return core.stay(link_lost(Some(cause)));
+                return core.stay(link_lost(Side::Target, Some(cause)));
             }
             Event::Failed { step, error } => {
                 core.failed(step);
                 return core.stay(match error.code() {
-                    ErrorCode::LinkLost => link_lost(Some(error)),
+                    ErrorCode::LinkLost => link_lost(Side::Target, Some(error)),
                     _ => error,
                 });
             }
             Event::Control(FromTarget::Abort(error)) | Event::Malformed(error) => {
                 return core.stay(error);
+            }
+            Event::Dirty(pages) | Event::DirtyLogStarted(pages)
+                if pages.capacity() != core.offer.pages =>
+            {
+                return core.protocol("a dirty log of another guest");
             }
             _ => {}
         }
@@ -261,18 +261,6 @@ impl Source {
             }
         }
     }
-}
-
-/// The error of a migration whose link ends while the guest is still at the source.
-fn link_lost(cause: Option<CodedError>) -> CodedError {
-    let lost = "the connection to the target was lost";
-    let error = match cause {
-        Some(cause) => cause.causing(lost),
-        None => CodedError::new(ErrorCode::LinkLost, lost),
-    };
-    error.with_fix(
-        "check the target's log and the network between the hosts, then retry the migration",
-    )
 }
 
 fn offering(deadline: Duration, event: Event, core: &mut Core) -> Phase {
@@ -299,10 +287,7 @@ fn offering(deadline: Duration, event: Event, core: &mut Core) -> Phase {
                     core.dirty_log = true;
                     core.out.push(Command::StartDirtyLog);
                     core.shown(Shown::Copying, core.now);
-                    Phase::Copying(Copying {
-                        began: core.now,
-                        step: CopyStep::StartingLog,
-                    })
+                    Copying::at(CopyStep::StartingLog, core.now)
                 }
                 Mode::PostCopy => {
                     let all = PageSet::full(core.offer.pages);
@@ -338,34 +323,26 @@ impl Copying {
         let limits = [core.round_time(), core.policy.trial()];
         let within = limits.into_iter().flatten().min();
         core.begin_round(pages, RoundKind::Copy, within);
-        Phase::Copying(Self {
-            began: core.now,
-            step: CopyStep::Sending,
-        })
+        Self::at(CopyStep::Sending, core.now)
+    }
+
+    const fn at(step: CopyStep, began: Duration) -> Phase {
+        Phase::Copying(Self { began, step })
     }
 
     fn handle(self, event: Event, core: &mut Core) -> Phase {
         match (self.step, event) {
             (CopyStep::StartingLog, Event::DirtyLogStarted(populated)) => {
-                if populated.capacity() != core.offer.pages {
-                    return core.protocol("a dirty log of another guest");
-                }
                 Self::begin(populated, core)
             }
             (CopyStep::CatchingUp { mut pending }, Event::Dirty(dirty)) => {
-                if dirty.capacity() != core.offer.pages {
-                    return core.protocol("a dirty log of another guest");
-                }
                 pending.union(&dirty);
                 Self::begin(pending, core)
             }
             (CopyStep::Sending, Event::RoundSent(sent)) if sent.round == core.progress.round => {
                 core.sending = false;
                 core.round_sent(&sent);
-                Phase::Copying(Self {
-                    step: CopyStep::AwaitingAck { sent, at: core.now },
-                    ..self
-                })
+                Self::at(CopyStep::AwaitingAck { sent, at: core.now }, self.began)
             }
             (
                 CopyStep::AwaitingAck { sent, at },
@@ -374,10 +351,7 @@ impl Copying {
                 core.round_trip = core.round_trip.min(core.now - at);
                 core.out.push(Command::CollectDirty);
                 let acked = core.now;
-                Phase::Copying(Self {
-                    step: CopyStep::Collecting { sent, acked },
-                    ..self
-                })
+                Self::at(CopyStep::Collecting { sent, acked }, self.began)
             }
             (CopyStep::Collecting { sent, acked }, Event::Dirty(dirty)) => {
                 Self::choose(self.began, &sent, acked, dirty, core)
@@ -388,7 +362,7 @@ impl Copying {
             (_, Event::Tick) if core.now >= core.copy_deadline() => {
                 core.timed_out("timed out copying guest memory")
             }
-            (step, _) => Phase::Copying(Self { step, ..self }),
+            (step, _) => Self::at(step, self.began),
         }
     }
 
@@ -399,9 +373,6 @@ impl Copying {
         mut dirty: PageSet,
         core: &mut Core,
     ) -> Phase {
-        if dirty.capacity() != core.offer.pages {
-            return core.protocol("a dirty log of another guest");
-        }
         let written = dirty.count();
         if let Some(left) = &sent.left {
             dirty.union(left);
@@ -439,17 +410,9 @@ impl Copying {
             }
             Decision::Switch => {
                 let kind = SwitchKind::LastRound(sent.round + 1);
-                if core.window {
-                    return Switching::begin(kind, dirty, choice.outlook.predicted_downtime, core);
-                }
                 open_window(kind, dirty, choice.outlook.predicted_downtime, core)
             }
-            Decision::PostCopy => {
-                if core.window {
-                    return GivingUp::begin(dirty, core);
-                }
-                open_window(SwitchKind::PostCopy, dirty, Duration::ZERO, core)
-            }
+            Decision::PostCopy => open_window(SwitchKind::PostCopy, dirty, Duration::ZERO, core),
             Decision::GiveUp => {
                 debug_assert_eq!(choice.reason, Reason::TimeUp, "only time gives up");
                 core.timed_out("timed out copying guest memory")
@@ -458,45 +421,46 @@ impl Copying {
     }
 }
 
+/// Announces the change of owner, unless that was done before, and then switches.
 fn open_window(kind: SwitchKind, pending: PageSet, predicted: Duration, core: &mut Core) -> Phase {
-    core.window = true;
-    core.shown(Shown::OpeningWindow, core.now);
-    core.out.push(Command::OpenWindow);
-    Phase::OpeningWindow(OpeningWindow {
+    let window = OpeningWindow {
         kind,
         pending,
         asked: core.now,
         predicted,
-    })
+    };
+    if std::mem::replace(&mut core.window, true) {
+        return window.switch(core);
+    }
+    core.shown(Shown::OpeningWindow, core.now);
+    core.out.push(Command::OpenWindow);
+    Phase::OpeningWindow(window)
 }
 
 impl OpeningWindow {
     fn handle(self, event: &Event, core: &mut Core) -> Phase {
+        let late = core.now - self.asked > WINDOW_IS_FRESH;
         match event {
-            Event::WindowOpened => {
-                let late = core.now - self.asked > WINDOW_IS_FRESH;
-                match self.kind {
-                    // The guest wrote to memory meanwhile, so the predicted blackout is out of
-                    // date.
-                    SwitchKind::LastRound(_) if late => {
-                        core.shown(Shown::Copying, core.now);
-                        core.out.push(Command::CollectDirty);
-                        Phase::Copying(Copying {
-                            began: core.now,
-                            step: CopyStep::CatchingUp {
-                                pending: self.pending,
-                            },
-                        })
-                    }
-                    SwitchKind::PostCopy => GivingUp::begin(self.pending, core),
-                    kind => Switching::begin(kind, self.pending, self.predicted, core),
-                }
+            // The guest wrote to memory meanwhile, so the predicted blackout is out of date.
+            Event::WindowOpened if late && matches!(self.kind, SwitchKind::LastRound(_)) => {
+                core.shown(Shown::Copying, core.now);
+                core.out.push(Command::CollectDirty);
+                let pending = self.pending;
+                Copying::at(CopyStep::CatchingUp { pending }, core.now)
             }
+            Event::WindowOpened => self.switch(core),
             Event::Tick if core.now >= self.asked + core.options.prepare_timeout => {
                 core.timed_out("timed out announcing the ownership change")
             }
             Event::Control(_) => core.protocol("an unexpected message before the handover"),
             _ => Phase::OpeningWindow(self),
+        }
+    }
+
+    fn switch(self, core: &mut Core) -> Phase {
+        match self.kind {
+            SwitchKind::PostCopy => GivingUp::begin(self.pending, core),
+            kind => Switching::begin(kind, self.pending, self.predicted, core),
         }
     }
 }
@@ -514,18 +478,9 @@ fn unwinding(outcome: Outcome, tries: u32, event: Event, core: &mut Core) -> Pha
                 return core.finish(Outcome::SourceStuck(stuck));
             }
             core.resume();
-            Phase::Unwinding {
-                outcome,
-                tries: tries + 1,
-            }
+            let tries = tries + 1;
+            Phase::Unwinding { outcome, tries }
         }
         _ => Phase::Unwinding { outcome, tries },
-    }
-}
-
-impl Core {
-    /// Whether source and target compare memory at the switch.
-    pub(super) fn compares(&self) -> bool {
-        self.offer.digests == DigestMode::Switch
     }
 }

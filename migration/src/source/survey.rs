@@ -163,9 +163,6 @@ impl Survey {
             Event::Control(_) => {
                 return core.protocol("an unexpected message during a forecast");
             }
-            Event::Dirty(dirty) if dirty.capacity() != core.offer.pages => {
-                return core.protocol("a dirty log of another guest");
-            }
             Event::Dirty(dirty) => self.saw(&dirty, core.now),
             Event::Tick if core.now >= self.latest_end() => return self.over(core),
             Event::Tick => self.look_again(core),

@@ -3,8 +3,7 @@
 
 use std::time::Duration;
 
-use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::migrate::{FromSource, FromTarget, MAX_DIGESTS, SwitchKind};
+use godwit_proto::migrate::{DigestMode, FromSource, FromTarget, MAX_DIGESTS, SwitchKind};
 
 use super::after::After;
 use super::api::{Command, Event, RoundKind};
@@ -51,7 +50,7 @@ impl Switching {
             deadline: core.now + core.options.switch_timeout + predicted.saturating_mul(4),
             announced: false,
             pages_sent: !matches!(kind, SwitchKind::LastRound(_)),
-            digested: kind == SwitchKind::Local || !core.compares(),
+            digested: kind == SwitchKind::Local || core.offer.digests != DigestMode::Switch,
             state: None,
             state_sent: false,
         })
@@ -74,9 +73,6 @@ impl Switching {
                 }
             }
             Event::Dirty(dirty) if core.runs == Runs::No && !self.announced => {
-                if dirty.capacity() != core.offer.pages {
-                    return core.protocol("a dirty log of another guest");
-                }
                 self.pending.union(&dirty);
                 self.announce(core);
             }
@@ -134,10 +130,8 @@ impl Switching {
                 return core.protocol("an unexpected message during the handover");
             }
             Event::Tick if core.now >= self.deadline => {
-                return core.stay(CodedError::new(
-                    ErrorCode::TimedOut,
-                    "timed out waiting for the target to be ready for the paused VM",
-                ));
+                let what = "timed out waiting for the target to be ready for the paused VM";
+                return core.timed_out(what);
             }
             _ => {}
         }

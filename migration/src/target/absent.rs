@@ -55,8 +55,7 @@ impl Absent {
     }
 
     /// Requests pages up to `end`, in pieces that fit a request (MIG-05).
-    fn want(&mut self, first: u64, end: u64, can_ask: bool, out: &mut Vec<Command>) {
-        let mut first = first;
+    fn want(&mut self, mut first: u64, end: u64, can_ask: bool, out: &mut Vec<Command>) {
         while first < end {
             let count = (end - first).min(MAX_REQUEST_PAGES);
             self.wanted.insert_run(first, count);

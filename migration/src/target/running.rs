@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::migrate::{FromSource, FromTarget, MAX_BITMAP_WORDS, Offer, ResumeTimes};
+use godwit_proto::migrate::{FromTarget, MAX_BITMAP_WORDS, Offer, ResumeTimes};
 
 use super::absent::Absent;
 use super::api::{Command, Event, Outcome, Step};
-use super::state_machine::{Core, Finished, Phase};
+use super::state_machine::{Core, Finished, Phase, recovers};
 use crate::PageSet;
 
 #[derive(Debug)]
@@ -50,10 +50,6 @@ impl Running {
         self.deadline
     }
 
-    pub(super) fn missing_pages(&self) -> u64 {
-        self.absent.left()
-    }
-
     pub(super) fn handle(mut self, event: Event, core: &mut Core) -> Phase {
         match event {
             Event::Fault(run) => self.absent.fault(run, self.synced, &mut core.out),
@@ -65,11 +61,7 @@ impl Running {
                 self.synced = false;
                 self.expect_source(core);
             }
-            Event::Control(FromSource::Recover { migration, epoch })
-                if migration == self.offer.migration && epoch == self.offer.epoch =>
-            {
-                self.recover(core);
-            }
+            _ if recovers(&event, &self.offer) => self.recover(core),
             Event::Failed {
                 step: Step::InstallPages,
                 error,

@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::migrate::{
-    FromSource, FromTarget, MAX_STREAMS, Mode, Offer, PageRun, ResumeTimes, SwitchKind,
+    FromSource, FromTarget, MAX_STREAMS, Mode, Offer, ResumeTimes, SwitchKind,
 };
 
 use super::absent::Absent;
@@ -35,7 +35,8 @@ use super::round::OpenRound;
 use super::running::Running;
 use super::stale::Stale;
 use super::switch::Switching;
-use crate::PageSet;
+use crate::fault::Side;
+use crate::{PageSet, link_lost};
 
 /// The target's side of a migration.
 #[derive(Debug)]
@@ -193,29 +194,12 @@ impl Target {
 
     /// When [`Event::Tick`] is due, if nothing else happens.
     pub fn deadline(&self) -> Option<Duration> {
-        match &self.phase {
-            Phase::AwaitingOffer { deadline } | Phase::Preparing { deadline, .. } => {
-                Some(*deadline)
-            }
-            Phase::Receiving(r) => Some(r.deadline),
-            Phase::Switching(s) => Some(s.deadline),
-            Phase::Ready(r) => Some(r.deadline),
-            Phase::Running(r) => r.deadline(),
-            Phase::Starting(_) | Phase::Finished(_) => None,
-        }
+        self.phase.deadline()
     }
 
     /// Whether [`Command::Finish`] was issued.
     pub fn is_finished(&self) -> bool {
         matches!(self.phase, Phase::Finished(_))
-    }
-
-    /// The number of pages that the running guest lacks.
-    pub fn missing_pages(&self) -> u64 {
-        match &self.phase {
-            Phase::Running(running) => running.missing_pages(),
-            _ => 0,
-        }
     }
 
     /// Handles the events to which all phases before `Ready` react alike.
@@ -228,28 +212,23 @@ impl Target {
                     "the migration was canceled",
                 ))
             }
-            Event::LinkLost => Some(link_lost(None)),
-            Event::LinkFailed(ref cause) => Some(link_lost(Some(cause.clone()))),
+            Event::LinkLost => Some(link_lost(Side::Source, None)),
+            Event::LinkFailed(ref cause) => Some(link_lost(Side::Source, Some(cause.clone()))),
             Event::Failed { ref error, .. }
             | Event::Malformed(ref error)
             | Event::Control(FromSource::Abort(ref error)) => Some(error.clone()),
+            Event::Tick if phase.deadline().is_some_and(|due| core.now >= due) => Some(
+                CodedError::new(ErrorCode::TimedOut, "the source stopped responding"),
+            ),
             _ => None,
         };
-        let (offer, deadline) = match &phase {
-            Phase::AwaitingOffer { deadline } => (None, *deadline),
-            Phase::Preparing { offer, deadline } => (Some(offer), *deadline),
-            Phase::Receiving(r) => (Some(&r.offer), r.deadline),
-            Phase::Switching(s) => (Some(&s.offer), s.deadline),
-            Phase::Ready(_) | Phase::Starting(_) | Phase::Running(_) | Phase::Finished(_) => {
-                unreachable!("handled by the caller")
-            }
-        };
-        let late = matches!(event, Event::Tick) && core.now >= deadline;
-        let error = error.or_else(|| {
-            late.then(|| CodedError::new(ErrorCode::TimedOut, "the source stopped responding"))
-        });
         if let Some(error) = error {
-            let offer = offer.cloned();
+            let offer = match phase {
+                Phase::Preparing { offer, .. } => Some(offer),
+                Phase::Receiving(receiving) => Some(receiving.offer),
+                Phase::Switching(switching) => Some(switching.offer),
+                _ => None,
+            };
             let tell = !matches!(event, Event::Control(_) | Event::Cancel);
             return core.never_ran(offer, error, tell);
         }
@@ -263,16 +242,17 @@ impl Target {
     }
 }
 
-/// The error of a migration whose link ends before the target is ready.
-fn link_lost(cause: Option<CodedError>) -> CodedError {
-    let lost = "the connection to the source was lost";
-    let error = match cause {
-        Some(cause) => cause.causing(lost),
-        None => CodedError::new(ErrorCode::LinkLost, lost),
-    };
-    error.with_fix(
-        "check the source's log and the network between the hosts, then retry the migration",
-    )
+impl Phase {
+    fn deadline(&self) -> Option<Duration> {
+        match self {
+            Self::AwaitingOffer { deadline } | Self::Preparing { deadline, .. } => Some(*deadline),
+            Self::Receiving(r) => Some(r.deadline),
+            Self::Switching(s) => Some(s.deadline),
+            Self::Ready(r) => Some(r.deadline),
+            Self::Running(r) => r.deadline(),
+            Self::Starting(_) | Self::Finished(_) => None,
+        }
+    }
 }
 
 fn awaiting_offer(deadline: Duration, event: Event, core: &mut Core) -> Phase {
@@ -398,16 +378,10 @@ impl Ready {
             Event::Control(FromSource::Relinquish { epoch }) if epoch == self.offer.epoch => {
                 return self.start(false, core);
             }
-            Event::Control(FromSource::Recover { migration, epoch })
-                if epoch == self.offer.epoch && migration == self.offer.migration =>
-            {
-                return self.start(true, core);
-            }
+            _ if recovers(&event, &self.offer) => return self.start(true, core),
             Event::Control(FromSource::Abort(error)) => {
                 return core.never_ran(Some(self.offer), error, false);
             }
-            Event::Fault(run) => fault(&mut self.absent, run, core),
-            Event::PagesInstalled(run) => installed(&mut self.absent, run),
             Event::LinkLost | Event::LinkRestored => {
                 self.deadline = core.now + core.recovery_window;
             }
@@ -416,7 +390,7 @@ impl Ready {
                 let error = CodedError::new(ErrorCode::TimedOut, error);
                 return core.never_ran(Some(self.offer), error, true);
             }
-            _ => {}
+            other => track(&mut self.absent, &other, core),
         }
         Phase::Ready(self)
     }
@@ -449,54 +423,40 @@ impl Starting {
                 let absent = self
                     .absent
                     .unwrap_or_else(|| Absent::new(PageSet::empty(self.offer.pages)));
-                Running::begin(self.offer, absent, times, self.recovered, core)
+                return Running::begin(self.offer, absent, times, self.recovered, core);
             }
-            Event::Control(FromSource::Recover { migration, epoch })
-                if epoch == self.offer.epoch && migration == self.offer.migration =>
-            {
+            _ if recovers(&event, &self.offer) => {
                 self.recovered = true;
                 ask_again(&mut self.absent, core);
-                Phase::Starting(self)
             }
-            Event::LinkLost => {
-                self.recovered = false;
-                Phase::Starting(self)
-            }
+            Event::LinkLost => self.recovered = false,
             Event::Failed {
                 step: Step::ResumeGuest,
                 error,
             } => {
                 core.may_run = false;
-                let epoch = self.offer.epoch;
-                core.send(FromTarget::NotStarted {
-                    epoch,
-                    error: error.clone(),
-                });
-                core.never_ran(Some(self.offer), error, false)
+                core.not_started(&self.offer, error.clone());
+                return core.never_ran(Some(self.offer), error, false);
             }
             // Devices that resume may touch missing pages.
-            Event::Fault(run) => {
-                fault(&mut self.absent, run, core);
-                Phase::Starting(self)
-            }
-            Event::PagesInstalled(run) => {
-                installed(&mut self.absent, run);
-                Phase::Starting(self)
-            }
-            _ => Phase::Starting(self),
+            other => track(&mut self.absent, &other, core),
         }
+        Phase::Starting(self)
     }
 }
 
-fn fault(absent: &mut Option<Absent>, run: PageRun, core: &mut Core) {
-    if let Some(absent) = absent {
-        absent.fault(run, core.link_up, &mut core.out);
-    }
+/// Whether `event` is the first message of the source of `offer` on a new connection.
+pub(super) fn recovers(event: &Event, offer: &Offer) -> bool {
+    matches!(event, Event::Control(FromSource::Recover { migration, epoch })
+        if *migration == offer.migration && *epoch == offer.epoch)
 }
 
-fn installed(absent: &mut Option<Absent>, run: PageRun) {
-    if let Some(absent) = absent {
-        absent.installed(run);
+/// Handles the page faults and the installed pages of a guest that does not run yet.
+pub(super) fn track(absent: &mut Option<Absent>, event: &Event, core: &mut Core) {
+    match (absent, event) {
+        (Some(absent), &Event::Fault(run)) => absent.fault(run, core.link_up, &mut core.out),
+        (Some(absent), &Event::PagesInstalled(run)) => absent.installed(run),
+        _ => {}
     }
 }
 
@@ -508,38 +468,26 @@ fn ask_again(absent: &mut Option<Absent>, core: &mut Core) {
 
 impl Finished {
     fn handle(self, event: &Event, core: &mut Core) -> Phase {
-        if let Event::Control(FromSource::Recover { migration, epoch }) = event {
-            match &self {
-                Self::NeverRan { offer, error }
-                    if offer.migration == *migration && offer.epoch == *epoch =>
-                {
-                    core.send(FromTarget::NotStarted {
-                        epoch: *epoch,
-                        error: error.clone(),
-                    });
+        match &self {
+            Self::NeverRan { offer, error } => {
+                // The source relinquished before it learnt that the target had given up.
+                let late = matches!(event, Event::Control(FromSource::Relinquish { epoch })
+                    if *epoch == offer.epoch);
+                if late || recovers(event, offer) {
+                    core.not_started(offer, error.clone());
                 }
-                Self::Ran {
-                    offer,
-                    times,
-                    complete,
-                } if offer.migration == *migration && offer.epoch == *epoch => {
-                    core.send(FromTarget::Resumed(*times));
-                    if *complete {
-                        core.send(FromTarget::Complete);
-                    }
-                }
-                _ => {}
             }
-        }
-        // The source relinquished before it learnt that the target had given up.
-        if let (Self::NeverRan { offer, error }, Event::Control(FromSource::Relinquish { epoch })) =
-            (&self, event)
-            && offer.epoch == *epoch
-        {
-            core.send(FromTarget::NotStarted {
-                epoch: *epoch,
-                error: error.clone(),
-            });
+            Self::Ran {
+                offer,
+                times,
+                complete,
+            } if recovers(event, offer) => {
+                core.send(FromTarget::Resumed(*times));
+                if *complete {
+                    core.send(FromTarget::Complete);
+                }
+            }
+            _ => {}
         }
         Phase::Finished(self)
     }
@@ -553,6 +501,11 @@ impl Core {
     pub(super) fn protocol(&mut self, offer: Option<Box<Offer>>, found: &str) -> Phase {
         let error = format!("the source sent {found}");
         self.never_ran(offer, CodedError::new(ErrorCode::PeerProtocol, error), true)
+    }
+
+    fn not_started(&mut self, offer: &Offer, error: CodedError) {
+        let epoch = offer.epoch;
+        self.send(FromTarget::NotStarted { epoch, error });
     }
 
     fn refuse(&mut self, reasons: Vec<CodedError>) -> Phase {

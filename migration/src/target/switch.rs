@@ -12,7 +12,7 @@ use godwit_proto::migrate::{
 use super::absent::Absent;
 use super::api::{Command, Event};
 use super::round::OpenRound;
-use super::state_machine::{Core, Phase, Ready, nanoseconds};
+use super::state_machine::{Core, Phase, Ready, nanoseconds, track};
 use crate::PageSet;
 
 #[derive(Debug)]
@@ -125,29 +125,15 @@ impl Switching {
                 return Phase::Switching(self);
             }
             Event::Restored if self.step == Step::Restoring => return self.ready(core),
-            Event::Fault(run) => {
-                if let Some(absent) = &mut self.absent {
-                    absent.fault(run, core.link_up, &mut core.out);
-                }
+            other => {
+                track(&mut self.absent, &other, core);
                 Ok(())
             }
-            Event::PagesInstalled(run) => {
-                if let Some(absent) = &mut self.absent {
-                    absent.installed(run);
-                }
-                Ok(())
-            }
-            _ => Ok(()),
         };
-        if let Err(found) = done {
-            return core.protocol(Some(self.offer), found);
-        }
-        if self.step == Step::Gathering {
-            match self.is_gathered() {
-                Err(found) => return core.protocol(Some(self.offer), found),
-                Ok(false) => {}
-                Ok(true) => self.check(core),
-            }
+        match done.and_then(|()| Ok(gathering && self.is_gathered()?)) {
+            Err(found) => return core.protocol(Some(self.offer), found),
+            Ok(false) => {}
+            Ok(true) => self.check(core),
         }
         Phase::Switching(self)
     }

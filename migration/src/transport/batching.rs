@@ -9,11 +9,13 @@ use std::future::poll_fn;
 use std::io::{self, IoSliceMut};
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll, Waker, ready};
 
 use quinn::udp::{EcnCodepoint, RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
+
+use crate::locked;
 
 /// The most bytes of a datagram, and of a batch, over IPv4: 65,535 less both headers.
 const MAX_BATCH_BYTES: usize = 65_507;
@@ -77,10 +79,6 @@ impl Batching {
         socket
     }
 
-    fn held(&self) -> MutexGuard<'_, Held> {
-        self.held.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Sends what is held; it stays if the socket has no room.
     fn send_held(&self, held: &mut Held) -> io::Result<()> {
         let Some(kind) = held.kind else { return Ok(()) };
@@ -99,7 +97,7 @@ impl Batching {
 
 impl Drop for Batching {
     fn drop(&mut self) {
-        if let Some(task) = self.held().task.take() {
+        if let Some(task) = locked(&self.held).task.take() {
             task.wake();
         }
     }
@@ -111,7 +109,7 @@ async fn send_the_rest(socket: Weak<Batching>, mut poller: Pin<Box<dyn UdpPoller
         let Some(socket) = socket.upgrade() else {
             return Poll::Ready(());
         };
-        let mut held = socket.held();
+        let mut held = locked(&socket.held);
         if std::mem::take(&mut held.has_grown) {
             cx.waker().wake_by_ref();
             return Poll::Pending;
@@ -137,7 +135,7 @@ impl AsyncUdpSocket for Batching {
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
         let (kind, length) = (Kind::of(transmit), transmit.contents.len());
-        let mut held = self.held();
+        let mut held = locked(&self.held);
         if held.kind != Some(kind) || held.bytes.len() + length > MAX_BATCH_BYTES {
             self.send_held(&mut held)?;
         }

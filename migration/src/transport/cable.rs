@@ -4,12 +4,14 @@
 use std::io::{self, IoSliceMut};
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
+
+use crate::locked;
 
 /// Received batches that are dropped before other tasks get a turn.
 const DISCARDED_AT_ONCE: usize = 64;
@@ -30,14 +32,14 @@ impl Cable {
     /// Cuts the cable, for `time` or for good.
     pub fn cut(&self, time: Option<Duration>) {
         let until = time.and_then(|time| Instant::now().checked_add(time));
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = match until {
+        *locked(&self.0) = match until {
             Some(until) => State::CutUntil(until),
             None => State::Cut,
         };
     }
 
     pub(super) fn is_cut(&self) -> bool {
-        let state = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let state = *locked(&self.0);
         match state {
             State::Whole => false,
             State::Cut => true,

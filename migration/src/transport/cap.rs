@@ -4,8 +4,10 @@
 //! [`Bucket`] is pure. The bulk streams of a link share a [`Cap`]. Faults and control are booked
 //! but never wait, so bulk makes room for them.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
+
+use crate::locked;
 
 /// The part of a second's bytes that may be sent at once after a pause.
 const BURST: Duration = Duration::from_millis(10);
@@ -54,42 +56,31 @@ impl Bucket {
 
     /// Books `bytes` and returns how long to wait before they may be sent.
     pub fn book(&mut self, now: Instant, bytes: usize) -> Duration {
-        self.refill(now);
-        self.credit -= bytes as f64;
-        Duration::from_secs_f64((-self.credit / self.rate).max(0.0))
-    }
-
-    fn refill(&mut self, now: Instant) {
         let earned = now.saturating_duration_since(self.at).as_secs_f64() * self.rate;
         self.credit = (self.credit + earned).min(self.burst_bytes());
         self.at = now.max(self.at);
+        self.credit -= bytes as f64;
+        Duration::from_secs_f64((-self.credit / self.rate).max(0.0))
     }
 }
 
 /// The cap that the bulk streams of a link share.
 #[derive(Debug)]
-pub(super) struct Cap(Mutex<Option<Bucket>>);
+pub(super) struct Cap(Mutex<Bucket>);
 
 impl Cap {
-    pub(super) fn new(rate: Option<u64>) -> Self {
-        let bucket = rate.map(|rate| Bucket::new(Instant::now(), rate));
-        Self(Mutex::new(bucket))
-    }
-
-    /// Whether there is a cap.
-    pub(super) fn is_set(&self) -> bool {
-        self.with(|slot| slot.is_some())
+    pub(super) fn new(rate: u64) -> Self {
+        Self(Mutex::new(Bucket::new(Instant::now(), rate)))
     }
 
     /// The most bytes to write at once.
     pub(super) fn piece_bytes(&self) -> usize {
-        self.with(|slot| slot.as_ref().map_or(MAX_PIECE_BYTES, Bucket::piece_bytes))
+        locked(&self.0).piece_bytes()
     }
 
     /// Books bytes that are sent without waiting.
     pub(super) fn book(&self, bytes: usize) -> Duration {
-        let now = Instant::now();
-        self.with(|slot| slot.as_mut().map_or(Duration::ZERO, |b| b.book(now, bytes)))
+        locked(&self.0).book(Instant::now(), bytes)
     }
 
     /// Books bytes and waits until they may be sent.
@@ -98,11 +89,6 @@ impl Cap {
         if !wait.is_zero() {
             tokio::time::sleep(wait).await;
         }
-    }
-
-    fn with<T>(&self, action: impl FnOnce(&mut Option<Bucket>) -> T) -> T {
-        // A bucket is consistent after every step, so a poisoned lock can be used.
-        action(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 

@@ -165,44 +165,19 @@ impl Tuning {
     /// # Errors
     /// [`TransportError::Tuning`] names the setting that is out of range.
     pub(super) fn check(&self) -> Result<(), TransportError> {
-        let window = self.stream_window_bytes;
+        let (mtu, window) = (self.mtu_limit, self.stream_window_bytes);
+        require("mtu_limit", mtu, (MIN_MTU..=MAX_MTU).contains(&mtu))?;
+        let (streams, connections) = (self.bulk_streams, self.bulk_connections);
+        let is_valid = (1..=MAX_BULK_STREAMS).contains(&streams);
+        require("bulk_streams", streams, is_valid)?;
+        let is_valid = connections <= MAX_BULK_CONNECTIONS;
+        require("bulk_connections", connections, is_valid)?;
+        require("stream_window_bytes", window, Self::takes_window(window))?;
         let dead_after = u64::try_from(self.idle_timeout().as_millis()).unwrap_or(u64::MAX);
-        let rules: [(&'static str, u64, bool); 6] = [
-            (
-                "mtu_limit",
-                self.mtu_limit.into(),
-                (MIN_MTU..=MAX_MTU).contains(&self.mtu_limit),
-            ),
-            (
-                "bulk_streams",
-                self.bulk_streams.into(),
-                (1..=MAX_BULK_STREAMS).contains(&self.bulk_streams),
-            ),
-            (
-                "bulk_connections",
-                self.bulk_connections.into(),
-                self.bulk_connections <= MAX_BULK_CONNECTIONS,
-            ),
-            (
-                "stream_window_bytes",
-                window.into(),
-                STREAM_WINDOW.contains(&window),
-            ),
-            (
-                "dead_after (ms)",
-                dead_after,
-                self.dead_after > self.keep_alive && dead_after < 3_600_000,
-            ),
-            (
-                "max_frame_bytes",
-                self.max_frame_bytes.into(),
-                self.max_frame_bytes <= 64 << 20,
-            ),
-        ];
-        match rules.into_iter().find(|&(_, _, holds)| !holds) {
-            Some((setting, value, _)) => Err(TransportError::Tuning { setting, value }),
-            None => Ok(()),
-        }
+        let is_valid = self.dead_after > self.keep_alive && dead_after < 3_600_000;
+        require("dead_after (ms)", dead_after, is_valid)?;
+        let frame_bytes = self.max_frame_bytes;
+        require("max_frame_bytes", frame_bytes, frame_bytes <= 64 << 20)
     }
 
     /// The window of a connection with `bulk_streams` bulk streams: as large as all stream windows
@@ -215,13 +190,8 @@ impl Tuning {
     /// # Errors
     /// [`TransportError::Tuning`] if there are fewer bulk streams than addresses.
     pub(super) fn check_addresses(&self, to: &Addresses) -> Result<(), TransportError> {
-        if to.as_slice().len() > self.bulk_streams.into() {
-            return Err(TransportError::Tuning {
-                setting: "bulk_streams",
-                value: self.bulk_streams.into(),
-            });
-        }
-        Ok(())
+        let is_enough = to.as_slice().len() <= self.bulk_streams.into();
+        require("bulk_streams", self.bulk_streams, is_enough)
     }
 
     /// The number of connections for bulk to this many addresses: if there are several, at least one to each.
@@ -256,10 +226,7 @@ impl Tuning {
             Some(_) => MAX_UDP_PAYLOAD,
             None => self.mtu_limit,
         });
-        set.map_err(|_| TransportError::Tuning {
-            setting: "mtu_limit",
-            value: self.mtu_limit.into(),
-        })?;
+        require("mtu_limit", self.mtu_limit, set.is_ok())?;
         Ok(config)
     }
 
@@ -338,6 +305,18 @@ impl Tuning {
     }
 }
 
+fn require(
+    setting: &'static str,
+    value: impl Into<u64>,
+    is_valid: bool,
+) -> Result<(), TransportError> {
+    let value = value.into();
+    match is_valid {
+        true => Ok(()),
+        false => Err(TransportError::Tuning { setting, value }),
+    }
+}
+
 pub(super) fn client_tls(
     identity: &Identity,
     pin: Arc<PinnedTarget>,
@@ -360,7 +339,7 @@ pub(super) fn server_tls(
 ) -> Result<rustls::ServerConfig, rustls::Error> {
     let mut tls = rustls::ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])?
-        .with_client_cert_verifier(Arc::new(AnySource::new(provider())))
+        .with_client_cert_verifier(Arc::new(AnySource(provider())))
         .with_single_cert(identity.chain(), identity.key().into())?;
     tls.alpn_protocols = vec![protocol.to_vec()];
     tls.send_tls13_tickets = 0;

@@ -24,7 +24,7 @@ pub(super) struct Shared {
     pub(super) endpoints: Vec<Endpoint>,
     /// The runtime of the others.
     runtime: Handle,
-    pub(super) cap: Cap,
+    pub(super) cap: Option<Arc<Cap>>,
     /// The bound on the queue of this side's bulk data.
     pub(super) bound: Arc<QueueBound>,
     /// Addresses of the peer that could not be reached.
@@ -45,7 +45,6 @@ impl Shared {
     pub(super) fn new(
         connections: Vec<(Connection, Option<BulkLoop>)>,
         endpoints: Vec<Endpoint>,
-        cap: Cap,
         bound: Arc<QueueBound>,
         tuning: &Tuning,
     ) -> Self {
@@ -67,19 +66,13 @@ impl Shared {
             loops,
             endpoints,
             runtime: Handle::current(),
-            cap,
+            cap: None,
             bound,
             unreached: Vec::new(),
             allows_direct: false,
             timeouts,
             first_end,
         }
-    }
-
-    /// Records the addresses that could not be reached.
-    pub(super) fn without(mut self, unreached: Vec<Unreached>) -> Self {
-        self.unreached = unreached;
-        self
     }
 
     /// The index of the connection that carries the bulk stream of this index: they are dealt out in turn.

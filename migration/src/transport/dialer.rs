@@ -9,7 +9,6 @@ use godwit_proto::frame::Limits;
 use godwit_proto::version::VersionRange;
 use quinn::{Connection, RecvStream, SendStream};
 use tokio::task::JoinSet;
-use tokio::time::timeout;
 
 use super::addresses::Addresses;
 use super::admission::{ANSWER_BYTES, Answer, Ask, EXPORTER_BYTES, EXPORTER_LABEL, Purpose};
@@ -18,6 +17,7 @@ use super::call::{Called, Caller, Reached};
 use super::cap::Cap;
 use super::config::{Carries, MAX_BULK_CONNECTIONS, Tuning};
 use super::connections::Shared;
+use super::door::prioritise;
 use super::error::{CloseCode, Phase, TransportError};
 use super::framed::Framed;
 use super::identity::Identity;
@@ -26,6 +26,7 @@ use super::link::{Link, Peer, SourceLink};
 use super::stream::StreamKind;
 use super::tag::TagKey;
 use super::tcp;
+use super::timeouts::within;
 use super::token::Token;
 
 /// How long the other addresses may take to answer after the first one, when a cut link is made again:
@@ -111,8 +112,7 @@ impl Dialer {
     pub async fn open(&self, to: impl Into<Addresses>) -> Result<SourceLink, TransportError> {
         // On a link that is up, the same silence counts as death.
         let grace = self.caller.tuning.dead_after;
-        let to = to.into();
-        self.within(self.link(&to, Purpose::Open, grace)).await
+        self.link_in_time(to.into(), Purpose::Open, grace).await
     }
 
     /// Makes a new link for the migration that this very dialer began with [`Dialer::open`], over all
@@ -121,19 +121,18 @@ impl Dialer {
     /// # Errors
     /// As [`Dialer::open`].
     pub async fn resume(&self, to: impl Into<Addresses>) -> Result<SourceLink, TransportError> {
-        let to = to.into();
-        self.within(self.link(&to, Purpose::Resume, RESUMING)).await
+        self.link_in_time(to.into(), Purpose::Resume, RESUMING)
+            .await
     }
 
-    async fn within<T>(
+    async fn link_in_time(
         &self,
-        made: impl Future<Output = Result<T, TransportError>>,
-    ) -> Result<T, TransportError> {
-        let waited: Duration = self.caller.tuning.handshake_limit;
-        let phase = Phase::Connect;
-        timeout(waited, made)
-            .await
-            .unwrap_or(Err(TransportError::Stalled { phase, waited }))
+        to: Addresses,
+        purpose: Purpose,
+        grace: Duration,
+    ) -> Result<SourceLink, TransportError> {
+        let limit = self.caller.tuning.handshake_limit;
+        within(Phase::Connect, limit, self.link(&to, purpose, grace)).await
     }
 
     async fn link(
@@ -190,12 +189,8 @@ impl Dialer {
                     false => LargePackets::additional(bytes),
                 })
             });
-            calls.spawn(async move {
-                (
-                    turn,
-                    caller.call(address, Carries::Bulk(large), &bound).await,
-                )
-            });
+            let carries = Carries::Bulk(large);
+            calls.spawn(async move { (turn, caller.call(address, carries, &bound).await) });
         }
         let mut others = calls.join_all().await;
         others.sort_by_key(|(turn, _)| *turn);
@@ -206,8 +201,9 @@ impl Dialer {
             let called = self.admitted(called?, ask).await?.called;
             connections.push((called.connection, called.bulk_loop));
         }
-        let cap = Cap::new(tuning.bandwidth_cap);
-        let mut shared = Shared::new(connections, endpoints, cap, bound, tuning).without(unreached);
+        let mut shared = Shared::new(connections, endpoints, bound, tuning);
+        shared.cap = tuning.bandwidth_cap.map(Cap::new).map(Arc::new);
+        shared.unreached = unreached;
         shared.allows_direct = answer.supports_direct && !tuning.needs_digests;
         if purpose == Purpose::Resume && tuning.request_tcp {
             // TCP may be what failed, as on a path that passes its handshake but no data. Retrying it could lose the VM.
@@ -341,10 +337,8 @@ async fn open_bidi(
 }
 
 async fn label(mut stream: SendStream, kind: StreamKind) -> Result<SendStream, TransportError> {
-    let phase = Phase::Streams;
-    let ended = TransportError::Broken { phase };
-    stream.set_priority(kind.priority()).map_err(|_| ended)?;
+    prioritise(&stream, kind)?;
     let written = stream.write_all(&[kind.byte()]).await;
-    written.map_err(|error| TransportError::write(phase, error))?;
+    written.map_err(|error| TransportError::write(Phase::Streams, error))?;
     Ok(stream)
 }

@@ -4,11 +4,10 @@
 //! silent peer does not block others. It goes on while a migration runs, and refuses later sources with
 //! a code.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 
 use quinn::{Connection, Endpoint, Incoming, RecvStream, SendStream, ServerConfig};
-use rustls::pki_types::CertificateDer;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::timeout;
 
@@ -18,8 +17,10 @@ use super::config::Tuning;
 use super::dialer::exporter;
 use super::error::{CloseCode, Phase, TransportError};
 use super::identity::{Fingerprint, Identity};
+use super::pinned;
 use super::stream::StreamKind;
 use super::token::{Secret, Token};
+use crate::locked;
 
 /// The most connections in their handshake at once, at one address. A source that reaches the
 /// address by several names, as through relays, has up to nine.
@@ -79,13 +80,7 @@ impl Door {
 
     /// The state of the token.
     pub(super) fn admission(&self) -> MutexGuard<'_, Admission> {
-        // The state is consistent after every step, so a poisoned lock can be used.
-        let guard = self.admission.lock();
-        guard.unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn widened(&self) -> MutexGuard<'_, Option<Arc<ServerConfig>>> {
-        self.widened.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.admission)
     }
 
     /// Frees the token if `ask` was for the first connection of a new migration, which failed.
@@ -128,14 +123,17 @@ impl Door {
         bulk_loop: Option<BulkLoop>,
         admitted: &mpsc::Sender<Admitted>,
     ) -> Result<(), TransportError> {
-        let widened = self.widened().clone().filter(|_| bulk_loop.is_some());
+        let widened = locked(&self.widened)
+            .clone()
+            .filter(|_| bulk_loop.is_some());
         let connecting = match widened {
             Some(config) => incoming.accept_with(config),
             None => incoming.accept(),
         };
         let connecting = connecting.map_err(TransportError::lost)?;
         let connection = connecting.await.map_err(TransportError::lost)?;
-        let source = peer_fingerprint(&connection)?;
+        let what = "no certificate";
+        let source = pinned::peer(&connection).ok_or(TransportError::Protocol { what })?;
         let stream = connection.accept_bi().await;
         let (mut send, mut receive) = stream.map_err(TransportError::lost)?;
         if kind(&mut receive).await? != StreamKind::Admission {
@@ -172,7 +170,7 @@ impl Door {
                 .tuning
                 .widened(connection.min_rtt(), answer.bulk_streams);
             let config = tuning.map(|tuning| tuning.server(&self.identity));
-            *self.widened() = config.transpose()?.map(Arc::new);
+            *locked(&self.widened) = config.transpose()?.map(Arc::new);
         }
         prioritise(&send, StreamKind::Admission)?;
         // The window has room for eight bytes, so this does not wait.
@@ -258,13 +256,4 @@ pub(super) fn prioritise(stream: &SendStream, kind: StreamKind) -> Result<(), Tr
     stream
         .set_priority(kind.priority())
         .map_err(|_| TransportError::Broken { phase })
-}
-
-fn peer_fingerprint(connection: &Connection) -> Result<Fingerprint, TransportError> {
-    let chain = connection.peer_identity();
-    let chain = chain.and_then(|chain| chain.downcast::<Vec<CertificateDer<'static>>>().ok());
-    let first = chain.and_then(|chain| chain.first().map(|own| Fingerprint::of(own)));
-    first.ok_or(TransportError::Protocol {
-        what: "no certificate",
-    })
 }

@@ -136,14 +136,14 @@ pub enum TransportError {
     /// None of the target's several addresses can be reached.
     #[error(
         "the target is unreachable at all of its addresses: {}",
-        Reasons(addresses)
+        reasons(addresses)
     )]
     Unreachable {
         /// All addresses, each with the reason.
         addresses: Vec<Unreached>,
     },
     /// The target does not admit this source.
-    #[error("target rejected the migration: {code}{}", Said(text))]
+    #[error("target rejected the migration: {code}{}", said(text))]
     Refused {
         /// The reason.
         code: CloseCode,
@@ -151,7 +151,7 @@ pub enum TransportError {
         text: String,
     },
     /// The peer ended the link.
-    #[error("peer closed the connection: {code}{}", Said(text))]
+    #[error("peer closed the connection: {code}{}", said(text))]
     Closed {
         /// The reason.
         code: CloseCode,
@@ -287,13 +287,15 @@ impl TransportError {
         }
     }
 
+    pub(super) fn ended(phase: Phase, code: VarInt) -> Self {
+        let code = CloseCode::from_number(code.into_inner());
+        Self::StreamEnded { phase, code }
+    }
+
     pub(super) fn write(phase: Phase, error: WriteError) -> Self {
         match error {
             WriteError::ConnectionLost(error) => Self::lost(error),
-            WriteError::Stopped(code) => Self::StreamEnded {
-                phase,
-                code: CloseCode::from_number(code.into_inner()),
-            },
+            WriteError::Stopped(code) => Self::ended(phase, code),
             WriteError::ClosedStream | WriteError::ZeroRttRejected => Self::Broken { phase },
         }
     }
@@ -301,10 +303,7 @@ impl TransportError {
     pub(super) fn read(phase: Phase, error: ReadError) -> Self {
         match error {
             ReadError::ConnectionLost(error) => Self::lost(error),
-            ReadError::Reset(code) => Self::StreamEnded {
-                phase,
-                code: CloseCode::from_number(code.into_inner()),
-            },
+            ReadError::Reset(code) => Self::ended(phase, code),
             _ => Self::Broken { phase },
         }
     }
@@ -335,29 +334,15 @@ impl TransportError {
 }
 
 /// A colon and the peer's explanation, if there is one.
-struct Said<'a>(&'a str);
-
-impl fmt::Display for Said<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.0.is_empty() {
-            Ok(())
-        } else {
-            write!(f, ": {}", self.0)
-        }
-    }
+fn said(text: &str) -> String {
+    let colon = if text.is_empty() { "" } else { ": " };
+    format!("{colon}{text}")
 }
 
 /// The addresses, each with its reason.
-struct Reasons<'a>(&'a [Unreached]);
-
-impl fmt::Display for Reasons<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (index, Unreached { address, why }) in self.0.iter().enumerate() {
-            let semicolon = if index == 0 { "" } else { "; " };
-            write!(f, "{semicolon}{address}: {why}")?;
-        }
-        Ok(())
-    }
+fn reasons(addresses: &[Unreached]) -> String {
+    let reason = |Unreached { address, why }: &Unreached| format!("{address}: {why}");
+    addresses.iter().map(reason).collect::<Vec<_>>().join("; ")
 }
 
 /// A peer's explanation, made safe for a terminal.

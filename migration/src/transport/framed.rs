@@ -10,6 +10,7 @@ use tokio::time::timeout;
 
 use super::connections::Shared;
 use super::error::{CloseCode, Phase, TransportError};
+use super::timeouts::within;
 
 /// The most bytes to take from the stream at once.
 const READ_BYTES: usize = 64 << 10;
@@ -113,7 +114,9 @@ impl FrameSender {
             .await
             .map_err(|_| TransportError::Stalled { phase, waited })?
             .map_err(|error| self.shared.explain(TransportError::write(phase, error)))?;
-        self.shared.cap.book(bytes.len());
+        if let Some(cap) = &self.shared.cap {
+            cap.book(bytes.len());
+        }
         self.broken = false;
         Ok(())
     }
@@ -139,11 +142,7 @@ impl FrameReceiver {
     /// [`TransportError::StreamEnded`] if the stream ended between two frames. All other errors are
     /// final.
     pub async fn receive(&mut self, wait: Duration) -> Result<Frame, TransportError> {
-        let phase = self.phase;
-        let waited = wait;
-        timeout(wait, self.next())
-            .await
-            .unwrap_or(Err(TransportError::Stalled { phase, waited }))
+        within(self.phase, wait, self.next()).await
     }
 
     /// The next frame, however long it takes. Only the death of the peer bounds the wait.

@@ -70,7 +70,6 @@
 
 mod addresses;
 mod admission;
-mod base64url;
 mod batching;
 mod bulk;
 mod bulk_loop;
@@ -113,7 +112,7 @@ pub use identity::{Fingerprint, Identity, IdentityError};
 pub use link::{Link, LinkStats, Peer, SourceLink, TargetLink};
 pub use receiver::{Invitation, Receiver};
 pub use socket::{SOCKET_BUFFER_BYTES, delegate_buffers, enlarge_buffers};
-pub use stall::{PATIENCE, Stall, StallDetector};
+pub use stall::{PATIENCE, StallDetector};
 pub use token::{Token, TokenError};
 
 #[cfg(test)]

@@ -12,7 +12,7 @@
 use std::io::{self, IoSliceMut};
 use std::net::{SocketAddr, UdpSocket};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 
 use quinn::udp::{RecvMeta, Transmit};
@@ -25,6 +25,7 @@ use super::config::Tuning;
 use super::error::TransportError;
 use super::socket;
 use super::tag::{Tag, TagKey};
+use crate::locked;
 
 /// The most loops of a port: for a link, and for the one before it, which may still be ending.
 pub(super) fn max_loops(tuning: &Tuning) -> usize {
@@ -106,19 +107,15 @@ impl Port {
         made.map_err(|source| TransportError::Bind { address, source })
     }
 
-    fn loops(&self) -> MutexGuard<'_, Vec<(Tag, mpsc::Sender<Passed>)>> {
-        self.loops.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Whether `datagram` is for the listener, and begins no loop.
     fn is_the_listeners(&self, datagram: &[u8]) -> bool {
         let tag = Tag::of(datagram);
-        !self.loops().iter().any(|(of, _)| Some(*of) == tag) && !self.key.made(datagram)
+        !locked(&self.loops).iter().any(|(of, _)| Some(*of) == tag) && !self.key.made(datagram)
     }
 
     /// Gives `datagram` to the endpoint that it is for, and starts that if it is the first of a loop.
     fn pass(self: &Arc<Self>, meta: RecvMeta, datagram: &[u8]) {
-        let mut loops = self.loops();
+        let mut loops = locked(&self.loops);
         loops.retain(|(_, inbox)| !inbox.is_closed());
         let tag = Tag::of(datagram);
         let known = loops.iter().position(|(of, _)| Some(*of) == tag);
@@ -208,7 +205,7 @@ impl Sharing {
         bufs: &mut [IoSliceMut<'_>],
         metas: &mut [RecvMeta],
     ) -> usize {
-        let mut passed = self.passed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut passed = locked(&self.passed);
         let mut taken = 0;
         for (buf, meta) in bufs.iter_mut().zip(metas) {
             let Poll::Ready(Some((came, datagram))) = passed.poll_recv(cx) else {

@@ -11,12 +11,10 @@ use godwit_proto::version::VersionRange;
 use quinn::Endpoint;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use tokio::time::timeout;
 
 use super::addresses::Addresses;
 use super::admission::{Ask, Purpose};
 use super::bulk::BulkReceiver;
-use super::cap::Cap;
 use super::config::Tuning;
 use super::connections::Shared;
 use super::door::{Admitted, Door, accept_all, accept_on_loops, kind, prioritise};
@@ -28,6 +26,7 @@ use super::port::Port;
 use super::stream::StreamKind;
 use super::tag::TagKey;
 use super::tcp;
+use super::timeouts::within;
 use super::token::Token;
 
 /// The most admitted connections that wait to be accepted.
@@ -106,13 +105,8 @@ impl Receiver {
         let expires = invitation
             .valid_for
             .and_then(|valid_for| Instant::now().checked_add(valid_for));
-        let door = Arc::new(Door::new(
-            &token,
-            identity.clone(),
-            expires,
-            tuning,
-            reachable_at,
-        ));
+        let door = Door::new(&token, identity.clone(), expires, tuning, reachable_at);
+        let door = Arc::new(door);
         let (sender, admitted) = mpsc::channel(MAX_ADMITTED);
         let mut acceptors = JoinSet::new();
         for (endpoint, loops) in endpoints.iter().zip(loops) {
@@ -182,19 +176,11 @@ impl Receiver {
         purpose: Purpose,
         wait: Duration,
     ) -> Result<TargetLink, TransportError> {
-        let first = timeout(wait, self.first(purpose)).await;
-        let first = first.unwrap_or(Err(TransportError::Stalled {
-            phase: Phase::Connect,
-            waited: wait,
-        }))?;
+        let first = within(Phase::Connect, wait, self.first(purpose)).await?;
         let (ask, source) = (first.ask, first.source);
         let connection = first.connection.clone();
         let waited = self.door.tuning().handshake_limit;
-        let made = timeout(waited, self.link(first)).await;
-        let made = made.unwrap_or(Err(TransportError::Stalled {
-            phase: Phase::Streams,
-            waited,
-        }));
+        let made = within(Phase::Streams, waited, self.link(first)).await;
         if let Err(error) = &made {
             connection.close(error.close_code().varint(), b"connection setup incomplete");
             self.door.give_up(&ask, source);
@@ -234,10 +220,8 @@ impl Receiver {
             } else if next.source == first.source && next.ask.index == 0 {
                 // The source gave that link up and makes a new one, which shares no connection with the
                 // old one (MIG-94).
-                for (old, _) in others
-                    .drain(..)
-                    .chain([(first.connection, first.bulk_loop)])
-                {
+                others.push((first.connection, first.bulk_loop));
+                for (old, _) in others.drain(..) {
                     old.close(code, b"replaced by a new connection");
                 }
                 first = next;
@@ -255,15 +239,8 @@ impl Receiver {
         } = first;
         let connections = [vec![(connection, bulk_loop)], others].concat();
         let tuning = self.door.tuning();
-        let cap = Cap::new(None);
         let endpoints = self.endpoints.clone();
-        let shared = Arc::new(Shared::new(
-            connections,
-            endpoints,
-            cap,
-            Arc::default(),
-            tuning,
-        ));
+        let shared = Arc::new(Shared::new(connections, endpoints, Arc::default(), tuning));
         let limits = Limits {
             versions: self.versions,
             max_payload_bytes: tuning.max_frame_bytes,

@@ -18,13 +18,6 @@ pub struct StallDetector {
     counter: u64,
 }
 
-/// The error for a wait without progress.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Stall {
-    /// How long the wait made no progress.
-    pub waited: Duration,
-}
-
 impl StallDetector {
     /// Starts to watch a wait at `now`, with the counter at `counter`.
     #[must_use]
@@ -46,8 +39,9 @@ impl StallDetector {
     /// Takes the current value of the counter.
     ///
     /// # Errors
-    /// When the counter did not move for the limit, or the wait took [`PATIENCE`] times the limit.
-    pub fn observe(&mut self, now: Instant, counter: u64) -> Result<(), Stall> {
+    /// Returns the time waited if the counter did not move for the limit, or the wait took
+    /// [`PATIENCE`] times the limit.
+    pub fn observe(&mut self, now: Instant, counter: u64) -> Result<(), Duration> {
         if counter != self.counter {
             self.counter = counter;
             self.moved = now;
@@ -55,9 +49,9 @@ impl StallDetector {
         let still = now.saturating_duration_since(self.moved);
         let waited = now.saturating_duration_since(self.began);
         if still >= self.limit {
-            Err(Stall { waited: still })
+            Err(still)
         } else if waited >= self.limit * PATIENCE {
-            Err(Stall { waited })
+            Err(waited)
         } else {
             Ok(())
         }
@@ -76,11 +70,7 @@ mod tests {
         let mut detector = StallDetector::new(start, LIMIT, 5);
         assert_eq!(detector.observe(start + LIMIT / 2, 6), Ok(()));
         assert_eq!(detector.observe(start + LIMIT, 6), Ok(()));
-        let waited = LIMIT;
-        assert_eq!(
-            detector.observe(start + LIMIT / 2 + LIMIT, 6),
-            Err(Stall { waited })
-        );
+        assert_eq!(detector.observe(start + LIMIT / 2 + LIMIT, 6), Err(LIMIT));
     }
 
     #[test]
@@ -97,6 +87,6 @@ mod tests {
             }
             assert!(looks < 1000, "no end");
         };
-        assert_eq!(stall.waited, LIMIT * PATIENCE);
+        assert_eq!(stall, LIMIT * PATIENCE);
     }
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use quinn::Connection;
 
 use super::config::Tuning;
+use super::error::{Phase, TransportError};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// About three of QUIC's probe timeouts, which is also the lower limit of its idle timeout.
@@ -17,6 +18,16 @@ const MIN_SILENCE_IN_ROUND_TRIPS: u32 = 9;
 /// congestion window sends nothing else.
 pub(super) fn with_backoff(outage: Duration) -> Duration {
     outage * 2
+}
+
+/// The result of `work`, or [`TransportError::Stalled`] when it has `waited` that long.
+pub(super) async fn within<T>(
+    phase: Phase,
+    waited: Duration,
+    work: impl Future<Output = Result<T, TransportError>>,
+) -> Result<T, TransportError> {
+    let done = tokio::time::timeout(waited, work).await;
+    done.unwrap_or(Err(TransportError::Stalled { phase, waited }))
 }
 
 #[derive(Debug)]
@@ -93,7 +104,7 @@ mod tests {
 
     use super::*;
     use crate::transport::tests::{PATIENCE, ended, link_with};
-    use crate::transport::{Cable, SourceLink, TargetLink, TransportError};
+    use crate::transport::{Cable, SourceLink, TargetLink};
 
     const SHORT: Duration = Duration::from_millis(300);
 

@@ -19,11 +19,11 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::str::FromStr;
 
+use data_encoding::BASE64URL_NOPAD;
 use godwit_proto::id::GuestId;
 use ring::rand::{SecureRandom, SystemRandom};
 
 use super::addresses::Addresses;
-use super::base64url;
 use super::identity::Fingerprint;
 
 const PREFIX: &str = "godwit";
@@ -164,19 +164,13 @@ impl Token {
         bytes.push(count.expect("a token has at most 8 addresses"));
         for address in &self.addresses {
             match address.ip() {
-                IpAddr::V4(ip) => {
-                    bytes.push(4);
-                    bytes.extend_from_slice(&ip.octets());
-                }
-                IpAddr::V6(ip) => {
-                    bytes.push(6);
-                    bytes.extend_from_slice(&ip.octets());
-                }
+                IpAddr::V4(ip) => bytes.extend([4].into_iter().chain(ip.octets())),
+                IpAddr::V6(ip) => bytes.extend([6].into_iter().chain(ip.octets())),
             }
             bytes.extend_from_slice(&address.port().to_be_bytes());
         }
         bytes.extend_from_slice(&crc32c::crc32c(&bytes).to_be_bytes());
-        format!("{PREFIX}{VERSION}_{}", base64url::encode(&bytes))
+        format!("{PREFIX}{VERSION}_{}", BASE64URL_NOPAD.encode(&bytes))
     }
 }
 
@@ -194,7 +188,8 @@ impl FromStr for Token {
         if body.len() > MAX_TEXT_BYTES {
             return Err(TokenError::Damaged);
         }
-        let bytes = base64url::decode(body).ok_or(TokenError::Damaged)?;
+        let bytes = BASE64URL_NOPAD.decode(body.as_bytes());
+        let bytes = bytes.map_err(|_| TokenError::Damaged)?;
         let (fields, checksum) = bytes
             .split_last_chunk::<CHECKSUM_BYTES>()
             .ok_or(TokenError::Damaged)?;
@@ -309,6 +304,18 @@ mod tests {
     }
 
     #[test]
+    fn a_token_has_exactly_one_text() {
+        // Its 104 bytes leave the last character two unused bits.
+        let text = token().to_text();
+        let (rest, last) = (&text[..text.len() - 1], text.as_bytes()[text.len() - 1]);
+        let unused_bit = format!("{rest}{}", char::from(last + 1));
+        let others = ["=", "AA", "+", " A", "ö"].map(|end| format!("{text}{end}"));
+        for wrong in others.iter().chain([&unused_bit]) {
+            assert_eq!(wrong.parse::<Token>(), Err(TokenError::Damaged), "{wrong}");
+        }
+    }
+
+    #[test]
     fn what_is_no_token_is_told_apart_from_a_newer_one() {
         assert_eq!("hello".parse::<Token>(), Err(TokenError::NotAToken));
         assert_eq!("".parse::<Token>(), Err(TokenError::NotAToken));
@@ -334,7 +341,7 @@ mod tests {
             bytes[0] = flags;
             bytes.extend(vec![0; extra]);
             bytes.extend(crc32c::crc32c(&bytes).to_be_bytes());
-            let text = format!("godwit1_{}", base64url::encode(&bytes));
+            let text = format!("godwit1_{}", BASE64URL_NOPAD.encode(&bytes));
             assert_eq!(text.parse::<Token>(), Err(error));
         }
     }

@@ -83,15 +83,7 @@ impl ServerCertVerifier for PinnedTarget {
 
 /// Accepts any certificate of a source, but requires one.
 #[derive(Debug)]
-pub(super) struct AnySource {
-    provider: Arc<CryptoProvider>,
-}
-
-impl AnySource {
-    pub(super) const fn new(provider: Arc<CryptoProvider>) -> Self {
-        Self { provider }
-    }
-}
+pub(super) struct AnySource(pub(super) Arc<CryptoProvider>);
 
 impl ClientCertVerifier for AnySource {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
@@ -122,12 +114,12 @@ impl ClientCertVerifier for AnySource {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let known = &self.provider.signature_verification_algorithms;
+        let known = &self.0.signature_verification_algorithms;
         verify_tls13_signature(message, cert, dss, known)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        let known = &self.provider.signature_verification_algorithms;
+        let known = &self.0.signature_verification_algorithms;
         known.supported_schemes()
     }
 }

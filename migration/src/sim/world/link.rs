@@ -6,19 +6,21 @@ use super::{DETECTION, Happening, REDIAL, World};
 use crate::{source, target};
 
 impl World {
-    pub(super) fn is_connected(&self, connection: u32) -> bool {
-        self.link_up && connection == self.connection
+    /// Makes `sent` happen at its `arrival`, unless the link is cut before.
+    pub(super) fn transmit(&mut self, arrival: Duration, sent: Happening) {
+        if self.link_up {
+            self.at(arrival, Happening::OverLink(self.connection, sent.into()));
+        }
     }
 
     pub(super) fn cut(&mut self) {
         if std::mem::replace(&mut self.link_up, false) {
             let connection = self.connection;
             let later = Duration::from_millis(self.random.below(200));
-            self.at(self.now + DETECTION, Happening::SourceSeesCut(connection));
-            self.at(
-                self.now + DETECTION - later,
-                Happening::TargetSeesCut(connection),
-            );
+            let seen = |lost: Happening| Happening::AfterCut(connection, lost.into());
+            let at = self.now + DETECTION;
+            self.at(at, seen(Happening::Source(source::Event::LinkLost)));
+            self.at(at - later, seen(Happening::Target(target::Event::LinkLost)));
         }
     }
 
@@ -26,13 +28,8 @@ impl World {
         if self.for_good || self.source.is_none() || self.target.is_none() {
             return;
         }
-        if self.link_up {
-            // The source dropped a working connection.
-            self.target_event(target::Event::LinkLost);
-        } else {
-            let connection = self.connection;
-            self.happen(Happening::TargetSeesCut(connection));
-        }
+        // The link was cut, or the source dropped a working connection.
+        self.target_event(target::Event::LinkLost);
         self.connection += 1;
         self.link_up = true;
         self.bulk_free = self.now;

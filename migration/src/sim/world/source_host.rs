@@ -10,6 +10,7 @@ use crate::PageSet;
 use crate::report::{BytesByKind, Outcome};
 use crate::sim::guest::{Memory, PAGES};
 use crate::source::{self, RoundKind, RoundSent};
+use crate::target;
 
 pub(super) struct Sending {
     token: u32,
@@ -25,15 +26,13 @@ impl World {
         use source::Command as C;
         for command in commands {
             let (name, step) = source_name(&command);
-            let fails = self.step(name, true);
-            let Some(fails) = fails else { return };
+            let Some(fails) = self.step(name, true) else {
+                return;
+            };
             if let (true, Some(step)) = (fails, step) {
-                let done = self.local(0, 50);
-                let error = injected();
-                self.at(
-                    done,
-                    Happening::Source(source::Event::Failed { step, error }),
-                );
+                let (done, error) = (self.local(0, 50), injected());
+                let failed = source::Event::Failed { step, error };
+                self.at(done, Happening::Source(failed));
                 continue;
             }
             match command {
@@ -41,7 +40,7 @@ impl World {
                     if self.link_up {
                         let bytes = message.to_frame(1).expect("messages fit").len() as u64;
                         let at = self.control_arrival(0, bytes);
-                        self.at(at, Happening::ToTarget(self.connection, message));
+                        self.transmit(at, Happening::Target(target::Event::Control(message)));
                     }
                 }
                 C::SendRound {
@@ -172,10 +171,7 @@ impl World {
         let Some(mut sending) = self.sending.take_if(|s| s.token == token) else {
             return;
         };
-        if self.source.is_none() {
-            return;
-        }
-        if !self.link_up {
+        if self.source.is_none() || !self.link_up {
             // Back-pressure: nothing moves until the cut is noticed.
             return;
         }
@@ -191,8 +187,7 @@ impl World {
             self.source_event(source::Event::RoundSent(sending.sent));
             return;
         };
-        let fails = self.step("send batch", true);
-        match fails {
+        match self.step("send batch", true) {
             None => return,
             Some(true) => {
                 let step = source::Step::SendRound;
@@ -209,17 +204,7 @@ impl World {
         sending.sent.pages += run.count;
         sending.sent.content_pages += run.count;
         sending.sent.bytes.raw += run.count * 4096;
-        if self.link_up {
-            self.at(
-                arrival,
-                Happening::Batch {
-                    connection: self.connection,
-                    round: sending.round,
-                    stream,
-                    pages,
-                },
-            );
-        }
+        self.transmit(arrival, Happening::Batch(sending.round, stream, pages));
         self.sending = Some(sending);
         self.at(self.bulk_free, Happening::NextBatch(token));
     }
@@ -247,23 +232,13 @@ impl World {
             (self.bulk_free, arrival)
         };
         if self.link_up {
-            let connection = self.connection;
-            self.at(
-                arrival,
-                Happening::Pages {
-                    connection,
-                    pages,
-                    run,
-                },
-            );
+            self.transmit(arrival, Happening::Pages(run, pages));
             let bytes = BytesByKind {
                 raw: run.count * 4096,
                 ..BytesByKind::default()
             };
-            self.at(
-                sent,
-                Happening::Source(source::Event::PagesSent { run, bytes }),
-            );
+            let done = source::Event::PagesSent { run, bytes };
+            self.at(sent, Happening::Source(done));
         }
     }
 }

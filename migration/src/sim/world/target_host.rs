@@ -5,6 +5,7 @@ use godwit_proto::migrate::{Accept, FromTarget, Mode, PageRun};
 
 use super::{CLOCK_PAGE, Happening, World, digest, injected};
 use crate::sim::guest::{Memory, PAGES};
+use crate::source;
 use crate::target::{self, Target};
 
 impl World {
@@ -15,12 +16,9 @@ impl World {
             let fails = self.step(name, false);
             let Some(fails) = fails else { return };
             if let (true, Some(step)) = (fails, step) {
-                let done = self.local(1, 50);
-                let error = injected();
-                self.at(
-                    done,
-                    Happening::Target(target::Event::Failed { step, error }),
-                );
+                let (done, error) = (self.local(1, 50), injected());
+                let failed = target::Event::Failed { step, error };
+                self.at(done, Happening::Target(failed));
                 continue;
             }
             match command {
@@ -28,15 +26,12 @@ impl World {
                     if self.link_up {
                         let bytes = message.to_frame(1).expect("messages fit").len() as u64;
                         let at = self.control_arrival(1, bytes);
-                        self.at(at, Happening::ToSource(self.connection, message));
+                        self.transmit(at, Happening::Source(source::Event::Control(message)));
                     }
                 }
                 C::RequestPages(run) => {
-                    if self.link_up {
-                        let at = self.now + self.setup.delay;
-                        let message = FromTarget::PageRequest(run);
-                        self.at(at, Happening::ToSource(self.connection, message));
-                    }
+                    let request = source::Event::Control(FromTarget::PageRequest(run));
+                    self.transmit(self.now + self.setup.delay, Happening::Source(request));
                 }
                 C::AnnounceNetwork | C::MemoryWhole => {}
                 C::Discard => {
@@ -45,12 +40,8 @@ impl World {
                 }
                 C::Finish(outcome) => self.target_outcome = Some(outcome),
                 local => {
-                    let micros = if matches!(local, C::Prepare(_)) {
-                        5000
-                    } else {
-                        200
-                    };
-                    let done = self.local(1, micros);
+                    let is_slow = matches!(local, C::Prepare(_));
+                    let done = self.local(1, if is_slow { 5000 } else { 200 });
                     self.at(done, Happening::TargetDid(local));
                 }
             }

@@ -5,7 +5,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::io::{self, IoSliceMut};
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 
 use quinn::udp::{RecvMeta, Transmit};
@@ -13,6 +13,7 @@ use quinn::{AsyncUdpSocket, UdpPoller};
 
 use super::fragment::{self, Fragment, Reassembly};
 use super::{LargePackets, probe};
+use crate::locked;
 
 /// A socket whose endpoint has receive buffers for the largest UDP payload.
 #[derive(Debug)]
@@ -33,10 +34,6 @@ struct Receiving {
     ready: VecDeque<(RecvMeta, Vec<u8>)>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Fragmenting {
     pub(in crate::transport) fn over(
         inner: Arc<dyn AsyncUdpSocket>,
@@ -55,7 +52,7 @@ impl Fragmenting {
     }
 
     fn send_fragments(&self, packet: &Transmit<'_>, datagram_bytes: usize) -> io::Result<()> {
-        let (number, fragments) = &mut *lock(&self.sending);
+        let (number, fragments) = &mut *locked(&self.sending);
         *number = number.wrapping_add(1);
         fragment::split(packet.contents, *number, datagram_bytes, fragments);
         self.inner.try_send(&Transmit {
@@ -125,7 +122,7 @@ impl AsyncUdpSocket for Fragmenting {
         bufs: &mut [IoSliceMut<'_>],
         metas: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
-        let mut receiving = lock(&self.receiving);
+        let mut receiving = locked(&self.receiving);
         if let Some((meta, packet)) = receiving.ready.pop_front() {
             let len = packet.len().min(bufs[0].len());
             bufs[0][..len].copy_from_slice(&packet[..len]);

@@ -71,12 +71,9 @@ impl Writer {
             if let Ok(sent) = timeout(detector.interval(), send).await {
                 self.sent.add(sent?);
             }
-            detector
-                .observe(Instant::now(), self.sent.bytes())
-                .map_err(|stall| TransportError::Stalled {
-                    phase: Phase::Bulk,
-                    waited: stall.waited,
-                })?;
+            let phase = Phase::Bulk;
+            let observed = detector.observe(Instant::now(), self.sent.bytes());
+            observed.map_err(|waited| TransportError::Stalled { phase, waited })?;
         }
         Ok(())
     }
