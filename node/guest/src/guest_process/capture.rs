@@ -18,6 +18,8 @@ use serde::{Deserialize, Serialize};
 
 use super::changes::{Changes, DiskRecord};
 use super::client::{Client, ClientError};
+use super::connection::ConnectionError;
+use super::handover::with_limits;
 
 const READ: u8 = 1;
 const SKIP: u8 = 2;
@@ -71,7 +73,7 @@ pub(super) fn serve(
     disks: &[PointInTime],
     ended: BorrowedFd<'_>,
 ) -> io::Result<()> {
-    limit(stream)?;
+    with_limits(stream, MESSAGE_TIMEOUT)?;
     let mut buffer = Vec::new();
     while wait::ready(
         [Watched::readable(&stream), Watched::readable(&ended)],
@@ -135,12 +137,6 @@ fn answer(
     }
 }
 
-fn limit(stream: &UnixStream) -> io::Result<()> {
-    stream.set_nonblocking(false)?;
-    stream.set_read_timeout(Some(MESSAGE_TIMEOUT))?;
-    stream.set_write_timeout(Some(MESSAGE_TIMEOUT))
-}
-
 /// The client's end. Dropping it ends the capture.
 #[derive(Debug)]
 pub struct CaptureReader(UnixStream);
@@ -167,7 +163,7 @@ impl CaptureReader {
         };
         let captured = captured.ok_or(ClientError::WrongAnswer { request: "capture" })?;
         let stream = client.into_stream();
-        limit(&stream).map_err(super::connection::ConnectionError::from)?;
+        with_limits(&stream, MESSAGE_TIMEOUT).map_err(ConnectionError::from)?;
         Ok((Self(stream), captured))
     }
 

@@ -9,7 +9,6 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::sync::Weak;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
-use std::thread;
 use std::time::Duration;
 
 use godwit_control_plane::lease::{
@@ -21,7 +20,7 @@ use godwit_proto::id::{Epoch, GuestId};
 use godwit_proto::process::DiskTerms;
 use godwit_vmm::opened::OpenedFiles;
 
-use self::sector::Sector;
+pub(super) use self::sector::Sector;
 use super::mandate::{Holder, boot_time};
 
 mod sector;
@@ -59,7 +58,7 @@ impl DiskLease {
         files: &OpenedFiles,
     ) -> Result<Self, CodedError> {
         let path = Path::new(&terms.file);
-        let file = files.find(path).unwrap_or_else(|| Self::open_file(path));
+        let file = files.find(path).unwrap_or_else(|| Sector::open_file(path));
         let sector = file.map(Sector::of).map_err(|error| {
             let text = format!("cannot open the VM's lease file {:?}: {error}", terms.file);
             CodedError::new(ErrorCode::Disk, text).with_fix(
@@ -83,14 +82,6 @@ impl DiskLease {
         })
     }
 
-    /// Opens the file of a lease for [`OpenedFiles`], and creates it if it is missing.
-    ///
-    /// # Errors
-    /// The kernel's error.
-    pub(super) fn open_file(path: &Path) -> io::Result<File> {
-        Sector::open_file(path)
-    }
-
     /// Takes the lease for `holder`, and renews it from then on in a thread of its own.
     ///
     /// # Errors
@@ -107,14 +98,11 @@ impl DiskLease {
             told: None,
             is_failing: false,
         };
-        thread::Builder::new()
-            .name("disk-lease".into())
-            .spawn(move || {
-                work.run();
-                // The receiver may be gone.
-                let _ = over.send(());
-            })
-            .map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?;
+        crate::spawn("disk-lease", move || {
+            work.run();
+            // The receiver may be gone.
+            let _ = over.send(());
+        })?;
         Ok(LeaseRenewer { give_up, ended })
     }
 }

@@ -7,7 +7,7 @@ use godwit_vmm::guest;
 use godwit_vmm::opened::OpenedFiles;
 
 use super::console;
-use super::disk_lease::DiskLease;
+use super::disk_lease::Sector;
 use crate::migrate::disks;
 
 /// Opens the files of a guest that arrives by a migration, as [`open`] does. The content of disks that arrives with the
@@ -38,7 +38,7 @@ pub fn open(spec: &GuestSpec, lease: Option<&Path>) -> OpenedFiles {
     let files = guest::open_files(spec);
     console::open_files(spec, &files);
     if let Some(lease) = lease {
-        files.add(lease, DiskLease::open_file(lease));
+        files.add(lease, Sector::open_file(lease));
     }
     files
 }

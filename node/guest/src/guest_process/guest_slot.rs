@@ -196,7 +196,7 @@ impl GuestSlot {
             let guest = Guest::build(spec, attachments).map_err(|error| error.coded())?;
             Ok((guest, ends))
         })?;
-        self.cluster.holder().built();
+        self.holder().built();
         Ok(())
     }
 
@@ -297,14 +297,18 @@ impl GuestSlot {
     pub fn start(&self) -> Result<(), CodedError> {
         self.change_as(|guest| {
             let run = || guest.resume().map_err(|error| error.coded());
-            self.cluster.holder().goes_on(run)
+            self.holder().goes_on(run)
         })
     }
 
     /// Serves a request. Those that pass files or attach a console are not served here, because they need the client's stream.
     pub fn serve(self: &Arc<Self>, request: Request) -> Response {
-        let served = match request {
-            Request::Create(spec) | Request::CreateWithSlots(spec) => self.create(&spec),
+        self.try_serve(request).unwrap_or_else(Response::Error)
+    }
+
+    fn try_serve(self: &Arc<Self>, request: Request) -> Result<Response, CodedError> {
+        match request {
+            Request::Create(spec) | Request::CreateWithSlots(spec) => self.create(&spec)?,
             Request::Restore {
                 dir,
                 lazy,
@@ -316,77 +320,51 @@ impl GuestSlot {
                     keep_time: false,
                     ignore_cpu_features: false,
                 };
-                self.restore(Path::new(&dir), &options)
+                self.restore(Path::new(&dir), &options)?;
             }
-            Request::Start | Request::Resume => self.start(),
-            Request::Pause => self.change(Guest::pause),
-            Request::Reset => self.reset_on_request(),
-            Request::PowerButton => self.press_power_button(),
-            Request::GuestAgent => {
-                return respond(self.describe_agent(), |agent| Response::Json(json(&agent)));
-            }
-            Request::Save => return respond(self.change(Guest::save), Response::Saved),
+            Request::Start | Request::Resume => self.start()?,
+            Request::Pause => self.change(Guest::pause)?,
+            Request::Reset => self.reset_on_request()?,
+            Request::PowerButton => self.press_power_button()?,
+            Request::GuestAgent => return Ok(Response::Json(json(&self.describe_agent()?))),
+            Request::Save => return self.change(Guest::save).map(Response::Saved),
             Request::Snapshot { dir } => {
-                return respond(self.snapshot(Path::new(&dir)), Response::Snapshot);
+                return self.snapshot(dir.as_ref()).map(Response::Snapshot);
             }
-            Request::Stats => return respond(self.stats(), Response::Stats),
-            Request::Standby(request) => {
-                return self.serve_standby(*request).unwrap_or_else(Response::Error);
-            }
+            Request::Stats => return self.stats().map(Response::Stats),
+            Request::Standby(request) => return self.serve_standby(*request),
             Request::Migrate(request) => {
-                return respond(self.migrate(&request), |receipt| Response::Migrated {
+                let receipt = self.migrate(&request)?;
+                return Ok(Response::Migrated {
                     moved: matches!(receipt.outcome, Some(Outcome::Completed)),
                     receipt: json(&receipt),
                     table: receipt.to_string(),
                 });
             }
             Request::Forecast { migrate, watch_ms } => {
-                let watch = Duration::from_millis(watch_ms);
-                return respond(self.forecast(&migrate, watch), |forecast| {
-                    Response::Forecast {
-                        forecast: json(&forecast),
-                        table: forecast.to_string(),
-                    }
-                });
+                let forecast = self.forecast(&migrate, Duration::from_millis(watch_ms))?;
+                let (forecast, table) = (json(&forecast), forecast.to_string());
+                return Ok(Response::Forecast { forecast, table });
             }
             Request::MigrationProgress => {
-                let progress = self.migration_progress();
-                return Response::Migrating(progress.map(|progress| json(&progress)));
+                let progress = self.migration_progress().as_ref().map(json);
+                return Ok(Response::Migrating(progress));
             }
-            Request::CancelMigration => {
-                self.cancel_migration();
-                Ok(())
-            }
-            Request::InjectFaults { faults } => self.inject_faults(&faults),
-            Request::Mandate(mandate) => self.take_mandate(mandate),
-            Request::Prove(proof) => {
-                self.cluster.holder().prove(proof);
-                Ok(())
-            }
-            Request::SetLeased(leased) => {
-                self.cluster.holder().set_leased(leased);
-                Ok(())
-            }
-            Request::Revoke(epoch) => {
-                self.cluster.holder().revoke(epoch);
-                Ok(())
-            }
-            Request::MandateStatus => return Response::MandateStatus(Box::new(self.standing())),
+            Request::CancelMigration => self.cancel_migration(),
+            Request::InjectFaults { faults } => self.inject_faults(&faults)?,
+            Request::Mandate(mandate) => self.take_mandate(mandate)?,
+            Request::Prove(proof) => self.holder().prove(proof),
+            Request::SetLeased(leased) => self.holder().set_leased(leased),
+            Request::Revoke(epoch) => self.holder().revoke(epoch),
+            Request::MandateStatus => return Ok(Response::MandateStatus(self.standing().into())),
             Request::Await(request) => {
-                return respond(self.await_guest(&request), |(address, token)| {
-                    Response::Awaiting { address, token }
-                });
+                let (address, token) = self.await_guest(&request)?;
+                return Ok(Response::Awaiting { address, token });
             }
-            Request::Leave { migration, request } => self.leave(migration, request),
-            Request::OpenWindow => {
-                self.open_window();
-                Ok(())
-            }
-            Request::SetLimits(limits) => {
-                self.set_limits(*limits);
-                Ok(())
-            }
-            Request::Stop => return Response::Exited(self.end(ExitReason::Stopped)),
+            Request::Leave { migration, request } => self.leave(migration, request)?,
+            Request::OpenWindow => self.open_window(),
+            Request::SetLimits(limits) => self.set_limits(*limits),
+            Request::Stop => return Ok(Response::Exited(self.end(ExitReason::Stopped))),
             Request::AttachConsole { .. }
             | Request::ConsoleSession(_)
             | Request::HandOver
@@ -398,10 +376,10 @@ impl GuestSlot {
             | Request::CreateFromMemory(_)
             | Request::SnapshotInto => {
                 let message = "console and file transfer requests require a stream connection";
-                Err(CodedError::new(ErrorCode::WrongState, message))
+                return Err(CodedError::new(ErrorCode::WrongState, message));
             }
-        };
-        respond(served, |()| Response::Ok)
+        }
+        Ok(Response::Ok)
     }
 
     /// Whether clients can attach to a console.
@@ -454,7 +432,7 @@ impl GuestSlot {
     pub fn end(&self, reason: ExitReason) -> ExitReason {
         let reason = match self.exit_reason() {
             Some(reason) => reason,
-            None => self.cluster.holder().at_end(reason),
+            None => self.holder().at_end(reason),
         };
         let mut inner = self.inner();
         if let Slot::Ended(reason) = &inner.slot {
@@ -489,7 +467,7 @@ impl GuestSlot {
         }
         // A request that still holds the guest may write to a disk.
         if is_gone {
-            self.cluster.holder().release_disk();
+            self.holder().release_disk();
         }
         self.taps.clear();
         self.options.files.clear();
@@ -661,8 +639,4 @@ impl Drop for Lease<'_> {
 /// A document as JSON.
 fn json(document: &impl serde::Serialize) -> String {
     serde_json::to_string(document).expect("receipts have only names for keys")
-}
-
-fn respond<T>(result: Result<T, CodedError>, response: impl FnOnce(T) -> Response) -> Response {
-    result.map_or_else(Response::Error, response)
 }

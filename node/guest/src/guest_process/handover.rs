@@ -14,6 +14,7 @@ use std::io::{self, ErrorKind, IoSlice, IoSliceMut, Read, Write};
 use std::mem::MaybeUninit;
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
+use std::time::Duration;
 
 use rustix::io::retry_on_intr;
 use rustix::net::{
@@ -28,7 +29,7 @@ pub(super) fn send<'files>(
     mut stream: &UnixStream,
     files: impl Iterator<Item = &'files File>,
 ) -> io::Result<()> {
-    with_limits(stream)?;
+    with_limits(stream, FRAME_TIME)?;
     stream.read_exact(&mut [0])?;
     put(stream, files)
 }
@@ -38,7 +39,7 @@ pub(super) fn put<'files>(
     stream: &UnixStream,
     files: impl Iterator<Item = &'files File>,
 ) -> io::Result<()> {
-    with_limits(stream)?;
+    with_limits(stream, FRAME_TIME)?;
     for file in files {
         let descriptors = [file.as_fd()];
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
@@ -60,14 +61,14 @@ pub(super) fn put<'files>(
 
 /// Sends the byte that asks for the files, then receives `count` of them.
 pub(super) fn receive(mut stream: &UnixStream, count: usize) -> io::Result<Vec<File>> {
-    with_limits(stream)?;
+    with_limits(stream, FRAME_TIME)?;
     stream.write_all(&[0])?;
     take(stream, count)
 }
 
 /// Receives `count` files that the peer sends without being asked.
 pub(super) fn take(stream: &UnixStream, count: usize) -> io::Result<Vec<File>> {
-    with_limits(stream)?;
+    with_limits(stream, FRAME_TIME)?;
     (0..count).map(|_| receive_one(stream)).collect()
 }
 
@@ -98,10 +99,11 @@ pub(super) fn receive_one(stream: &UnixStream) -> io::Result<File> {
     }
 }
 
-fn with_limits(stream: &UnixStream) -> io::Result<()> {
+/// Makes reads and writes block, for at most `limit`.
+pub(super) fn with_limits(stream: &UnixStream, limit: Duration) -> io::Result<()> {
     stream.set_nonblocking(false)?;
-    stream.set_read_timeout(Some(FRAME_TIME))?;
-    stream.set_write_timeout(Some(FRAME_TIME))
+    stream.set_read_timeout(Some(limit))?;
+    stream.set_write_timeout(Some(limit))
 }
 
 #[cfg(test)]

@@ -195,10 +195,7 @@ impl Holder {
         if !inner.guarded {
             inner.guarded = true;
             let holder = self.clone();
-            let guard = thread::Builder::new()
-                .name("guard".into())
-                .spawn(move || holder.guard());
-            guard.map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?;
+            crate::spawn("guard", move || holder.guard())?;
         }
         self.handle(&mut inner, RunEvent::Tick);
         Ok(())

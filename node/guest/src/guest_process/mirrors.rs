@@ -11,7 +11,7 @@ use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixListener;
 use std::path::PathBuf;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 use std::{fmt, io, thread};
 
@@ -84,12 +84,12 @@ impl Mirrors {
         Ok(mirrors)
     }
 
-    fn lock(&self) -> MutexGuard<'_, Vec<Arc<MirroredDisk>>> {
-        locked(&self.disks)
+    fn disks(&self) -> Vec<Arc<MirroredDisk>> {
+        locked(&self.disks).clone()
     }
 
-    fn disks(&self) -> Vec<Arc<MirroredDisk>> {
-        self.lock().clone()
+    fn find(&self, is_wanted: impl Fn(&MirroredDisk) -> bool) -> Option<Arc<MirroredDisk>> {
+        self.disks().into_iter().find(|disk| is_wanted(disk))
     }
 
     fn add(
@@ -121,7 +121,7 @@ impl Mirrors {
             path: disk.path.clone().into(),
             files: files.clone(),
         });
-        self.lock().push(disk.clone());
+        locked(&self.disks).push(disk.clone());
         Ok(disk)
     }
 
@@ -148,12 +148,12 @@ impl Mirrors {
         for disk in self.disks().iter().filter(|disk| disk.id == id) {
             disk.mirror.close()();
         }
-        self.lock().retain(|disk| disk.id != id);
+        locked(&self.disks).retain(|disk| disk.id != id);
     }
 
     /// Waits until the VM may write to all of a disk that has grown to `bytes`.
     pub(super) fn wait_size(&self, id: &str, bytes: u64) -> Result<(), CodedError> {
-        let disk = self.disks().into_iter().find(|disk| disk.id == id);
+        let disk = self.find(|disk| disk.id == id);
         disk.map_or(Ok(()), |disk| disk.mirror.wait_size(bytes))
             .map_err(|reason| disk_error(id, &reason))
     }
@@ -169,10 +169,7 @@ impl Mirrors {
             .try_for_each(|disk| disk.start_writeback())?;
         let mirrors = self.clone();
         control::serve(listener, move |order, files| {
-            let disk = mirrors
-                .disks()
-                .into_iter()
-                .find(|disk| disk.volume == order.volume);
+            let disk = mirrors.find(|disk| disk.volume == order.volume);
             disk.map(|disk| disk.mirror.handle(order, files))
                 .unwrap_or_default()
         })
@@ -275,16 +272,13 @@ impl Mirrors {
 
     /// Checks that this process can write as soon as the VM is handed over to it.
     pub(crate) fn check_ready_to_take_over(&self) -> Result<(), CodedError> {
-        let unready = self
-            .disks()
-            .into_iter()
-            .find(|disk| !disk.mirror.wait_ready_to_take_over());
-        unready.map_or(Ok(()), |disk| {
-            Err(disk_error(
+        match self.find(|disk| !disk.mirror.wait_ready_to_take_over()) {
+            Some(disk) => Err(disk_error(
                 &disk.id,
                 "its replica on the target is not ready",
-            ))
-        })
+            )),
+            None => Ok(()),
+        }
     }
 
     pub(crate) fn hand_over(&self) {

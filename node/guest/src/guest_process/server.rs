@@ -3,7 +3,7 @@
 
 use std::io::{self, ErrorKind};
 use std::os::unix::net::UnixStream;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard};
+use std::sync::{Arc, Condvar, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -48,7 +48,7 @@ impl Server {
     /// Whether there has been no client for at least `duration`.
     #[must_use]
     pub fn idle_for(&self, duration: Duration) -> bool {
-        let state = self.clients.state();
+        let state = locked(&self.clients.state);
         state.connected == 0 && state.since.elapsed() >= duration
     }
 }
@@ -63,11 +63,8 @@ impl Drop for Server {
         }
         // Sessions end by themselves after the guest. A client that does not read is not waited
         // for.
-        let gone =
-            self.clients
-                .changed
-                .wait_timeout_while(self.clients.state(), FAREWELL, |state| state.connected > 0);
-        drop(gone);
+        let Clients { state, changed } = &*self.clients;
+        drop(changed.wait_timeout_while(locked(state), FAREWELL, |state| state.connected > 0));
     }
 }
 
@@ -94,13 +91,9 @@ impl Default for State {
 }
 
 impl Clients {
-    fn state(&self) -> MutexGuard<'_, State> {
-        locked(&self.state)
-    }
-
     /// Takes a place for a client; `None` if all are taken.
     fn admit(self: &Arc<Self>) -> Option<Place> {
-        let mut state = self.state();
+        let mut state = locked(&self.state);
         (state.connected < MAX_CLIENTS).then(|| {
             state.connected += 1;
             state.since = Instant::now();

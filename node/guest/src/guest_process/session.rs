@@ -107,6 +107,11 @@ fn requests(
         let request = Request::from_frame(&frame)?;
         // Freeing the memory of a VM that has left takes long, and can wait until the client has the report.
         let _memory = matches!(request, Request::Migrate(_)).then(|| machine.hold_memory());
+        // Tells the client that it may send the files of its request, and receives them.
+        let mut take_files = |count| -> Result<_, ConnectionError> {
+            respond(connection, version, &Response::Ok)?;
+            Ok(connection.aside(|stream| handover::take(stream, count))?)
+        };
         let response = match request {
             Request::AttachConsole { which } => match machine.can_attach(which) {
                 Ok(()) => return Ok(End::Console(which)),
@@ -125,17 +130,12 @@ fn requests(
                 Err(error) => Response::Error(error),
             },
             Request::TakeMemory => {
-                respond(connection, version, &Response::Ok)?;
-                let files = connection.aside(|stream| handover::take(stream, 1))?;
-                files
-                    .into_iter()
-                    .for_each(|memory| machine.keep_shared_memory(memory));
+                machine.keep_shared_memory(take_files(1)?.remove(0));
                 Response::Ok
             }
             Request::TakeTaps { taps } => match machine.can_take_taps(&taps) {
                 Ok(queues) => {
-                    respond(connection, version, &Response::Ok)?;
-                    let queues = connection.aside(|stream| handover::take(stream, queues))?;
+                    let queues = take_files(queues)?;
                     machine.take_taps(taps, queues);
                     Response::Ok
                 }
@@ -143,8 +143,7 @@ fn requests(
             },
             Request::SnapshotInto => match machine.can_snapshot() {
                 Ok(()) => {
-                    respond(connection, version, &Response::Ok)?;
-                    let files = connection.aside(|stream| handover::take(stream, 2))?;
+                    let files = take_files(2)?;
                     let written = machine.snapshot_into(&files[0], &files[1]);
                     written.map_or_else(Response::Error, Response::Snapshot)
                 }
@@ -152,9 +151,7 @@ fn requests(
             },
             Request::Capture { memory } => match machine.disk_count() {
                 Ok(disks) => {
-                    respond(connection, version, &Response::Ok)?;
-                    let mut files = connection
-                        .aside(|stream| handover::take(stream, disks + usize::from(memory)))?;
+                    let mut files = take_files(disks + usize::from(memory))?;
                     let memory = files.split_off(disks);
                     match machine.capture(files, memory.first()) {
                         Ok((disks, captured)) => {
@@ -169,8 +166,7 @@ fn requests(
                 Err(error) => Response::Error(error),
             },
             Request::CreateFromMemory(spec) => {
-                respond(connection, version, &Response::Ok)?;
-                let files = connection.aside(|stream| handover::take(stream, 1))?;
+                let files = take_files(1)?;
                 machine
                     .create_from_memory(&spec, &files[0])
                     .map_or_else(Response::Error, |()| Response::Ok)

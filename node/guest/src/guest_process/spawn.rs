@@ -18,6 +18,7 @@ use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use super::assignment::Assignment;
 use super::client::{Client, ClientError};
 use godwit_system::log::shorten;
+use godwit_system::wait::{self, Watched};
 use godwit_system::{process_ids, unix_path};
 
 /// How long a process may take from its start until it listens.
@@ -277,11 +278,7 @@ impl GuestProcess {
             Err(error) => return Err(error.into()),
         };
         let deadline = Instant::now() + patience;
-        if !godwit_system::wait::ready(
-            [godwit_system::wait::Watched::readable(&process)],
-            Some(deadline),
-        )?[0]
-        {
+        if wait::ready([Watched::readable(&process)], Some(deadline))? == [false] {
             return Ok(None);
         }
         match &mut self.child {

@@ -45,8 +45,6 @@ pub(super) fn repeat(vm: &Arc<impl Thaw>, frozen: Frozen) {
 
 #[cfg(test)]
 mod tests {
-    use std::io::{Read, Write};
-    use std::os::unix::net::UnixStream;
     use std::sync::Mutex;
     use std::time::Instant;
 
@@ -112,17 +110,11 @@ mod tests {
     }
 
     struct Vm {
-        host: UnixStream,
-        guest: UnixStream,
+        /// What the agent has written and the host has not read.
+        output: Mutex<Vec<u8>>,
         fault: Fault,
         mock: Mutex<Mock>,
         pending: Mutex<Option<Frozen>>,
-    }
-
-    fn available(mut socket: &UnixStream) -> Vec<u8> {
-        let mut bytes = [0; 1024];
-        let length = socket.read(&mut bytes).unwrap_or(0);
-        bytes[..length].to_vec()
     }
 
     impl Channel for Vm {
@@ -135,14 +127,14 @@ mod tests {
 
         /// The agent runs on the sender's thread, so that load does not delay its responses.
         fn send(&self, bytes: &[u8]) -> bool {
-            (&self.host).write_all(bytes).unwrap();
-            let request: Value = serde_json::from_slice(&available(&self.guest)[1..]).unwrap();
+            let request: Value = serde_json::from_slice(&bytes[1..]).unwrap();
             let response = self.mock.lock().unwrap().respond(&request, self.fault);
-            (&self.guest).write_all(&response).is_ok()
+            self.output.lock().unwrap().extend(response);
+            true
         }
 
         fn receive(&self, deadline: Instant) -> Vec<u8> {
-            let bytes = available(&self.host);
+            let bytes = std::mem::take(&mut *self.output.lock().unwrap());
             if bytes.is_empty() {
                 std::thread::sleep(deadline.saturating_duration_since(Instant::now()));
             }
@@ -161,11 +153,8 @@ mod tests {
     }
 
     fn is_thawed_despite(fault: Fault) {
-        let (host, guest) = UnixStream::pair().unwrap();
-        host.set_nonblocking(true).unwrap();
         let vm = Arc::new(Vm {
-            host,
-            guest,
+            output: Mutex::default(),
             fault,
             mock: Mutex::default(),
             pending: Mutex::default(),

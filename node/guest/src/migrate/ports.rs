@@ -156,11 +156,8 @@ impl GuestPort {
     /// The port for `guest`, which is being moved to this process.
     pub fn arriving(guest: Arc<Guest>, holder: Arc<Holder>) -> Self {
         Self {
-            guest,
-            holder,
             arrives: true,
-            mirrors: Mirrors::default(),
-            local_disks: Mirrors::default(),
+            ..Self::leaving(guest, holder, Mirrors::default())
         }
     }
 

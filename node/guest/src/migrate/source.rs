@@ -68,36 +68,23 @@ pub fn move_guest(
     known: &Mutex<ForecastIdentities>,
 ) -> Result<Receipt, CodedError> {
     let replicated_bytes = leaver.mirrors.migrated_bytes();
-    let (runtime, mut plan) = Plan::of(
-        guest,
-        request,
-        leaver,
-        arrived,
-        None,
-        &controls.faults,
-        known,
-    )?;
+    let faults = controls.faults.clone();
+    let (runtime, mut plan) = Plan::of(guest, request, leaver, arrived, None, &faults, known)?;
     let asked = Request {
         asked_by: request.asked_by.clone(),
         why: request.why.clone(),
     };
     run_on(&runtime, async move {
         let link = plan.connect().await?;
-        let faults = controls.faults.clone();
-        let Plan {
-            reconnect,
-            ports,
-            offer,
-            options,
-            memory_bytes,
-        } = plan;
+        let (reconnect, ports) = (plan.reconnect, plan.ports);
+        let (offer, options) = (plan.offer, plan.options);
         heap::keep_freed();
         let mut receipt =
             driver::migrate(link, reconnect, ports, offer, options, asked, controls).await;
         if let Some(Outcome::Refused(reasons)) = &mut receipt.outcome {
             explain_old_target(reasons);
         }
-        receipt.memory_bytes = memory_bytes;
+        receipt.memory_bytes = plan.memory_bytes;
         receipt.disk_bytes = replicated_bytes;
         fault::report_missed(&faults);
         Ok(receipt)
@@ -130,25 +117,12 @@ pub fn forecast(
         .mandate()
         .and_then(|_| Disks::of(guest, &request.replicated_disks));
     // The memory that the target has kept of the guest is for the real move.
-    let (runtime, mut plan) = Plan::of(
-        guest.clone(),
-        request,
-        leaver,
-        None,
-        disks,
-        &controls.faults,
-        known,
-    )?;
+    let (faults, watched) = (controls.faults.clone(), guest.clone());
+    let (runtime, mut plan) = Plan::of(watched, request, leaver, None, disks, &faults, known)?;
     runtime.block_on(async {
         let link = plan.connect().await?;
-        let faults = controls.faults.clone();
-        let Plan {
-            reconnect,
-            ports,
-            offer,
-            options,
-            ..
-        } = plan;
+        let (reconnect, ports) = (plan.reconnect, plan.ports);
+        let (offer, options) = (plan.offer, plan.options);
         let (began, before) = (Instant::now(), written_bytes(guest));
         let mut forecast =
             driver::forecast(link, reconnect, ports, offer, options, watch, controls).await;
@@ -281,11 +255,8 @@ impl Plan {
     }
 
     async fn connect(&mut self) -> Result<SourceLink, CodedError> {
-        let opened = self
-            .reconnect
-            .dialer
-            .open(self.reconnect.addresses.clone())
-            .await;
+        let Reconnect { dialer, addresses } = &self.reconnect;
+        let opened = dialer.open(addresses.clone()).await;
         let mut link = opened.map_err(|error| unreachable(&error))?;
         // The target may grant fewer.
         self.offer.streams = link.bulk.len() as u16;
@@ -339,10 +310,6 @@ fn options(guest: &Guest, request: &MigrateRequest) -> Options {
     }
 }
 
-fn milliseconds(time: Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
-}
-
 pub(super) fn offer(
     guest: &Guest,
     options: &Options,
@@ -351,6 +318,7 @@ pub(super) fn offer(
     let broken = |error: &dyn std::error::Error| CodedError::from_error(ErrorCode::Other, error);
     let spec = guest.spec();
     let mandate = leaver.holder.mandate();
+    let recovery_window_ms = options.recovery_window.as_millis();
     Ok(Offer {
         migration: match leaver.id {
             Some(id) => id,
@@ -379,7 +347,7 @@ pub(super) fn offer(
         },
         streams: options.streams,
         retained: None,
-        recovery_window_ms: milliseconds(options.recovery_window),
+        recovery_window_ms: u64::try_from(recovery_window_ms).unwrap_or(u64::MAX),
         local: None,
         tsc_khz: guest.tsc_khz(),
         arch_capabilities: guest.arch_capabilities(),

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::num::NonZero;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
@@ -65,12 +65,8 @@ impl Threads {
 }
 
 impl Pool {
-    fn state(&self) -> MutexGuard<'_, State> {
-        locked(&self.state)
-    }
-
     fn enter(&self) {
-        let mut state = self.state();
+        let mut state = locked(&self.state);
         state.running.insert(gettid(), Handle::current());
         // A new thread has the priority of the one that started it.
         self.apply(&state, [&gettid()]);
@@ -78,7 +74,7 @@ impl Pool {
 
     fn leave(&self) {
         // Its number may soon be another thread's.
-        self.state().running.remove(&gettid());
+        locked(&self.state).running.remove(&gettid());
     }
 
     /// Gives the threads their usual priority back when one of their runtimes gets no processor. Each is asked: the kernel
@@ -86,7 +82,7 @@ impl Pool {
     fn watch(&self) {
         let mut probes: Vec<JoinHandle<()>> = Vec::new();
         loop {
-            let mut state = self.state();
+            let mut state = locked(&self.state);
             if !state.guests_first {
                 return;
             }
@@ -128,7 +124,7 @@ impl ports::Threads for Threads {
 
     fn let_guests_go_first(&self, first: bool) {
         let pool = &self.0;
-        let mut state = pool.state();
+        let mut state = locked(&pool.state);
         if state.guests_first == first || first && (state.starved || !may_return(pool.usual)) {
             return;
         }

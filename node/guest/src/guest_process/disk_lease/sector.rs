@@ -18,7 +18,7 @@ const BLOCK: usize = 4096;
 const START: usize = 4;
 
 /// An open sector.
-pub(super) struct Sector {
+pub(crate) struct Sector {
     file: File,
     /// Has room for a block that is aligned to its size, as direct I/O requires.
     buffer: Vec<u8>,
@@ -30,7 +30,7 @@ impl Sector {
     ///
     /// # Errors
     /// The kernel's error.
-    pub(super) fn open_file(path: &Path) -> io::Result<File> {
+    pub(crate) fn open_file(path: &Path) -> io::Result<File> {
         if let Some(dir) = path.parent() {
             match fs::create_dir(dir) {
                 Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),

@@ -164,7 +164,7 @@ impl GuestSlot {
                 ends,
             ))
         })?;
-        self.cluster.holder().built();
+        self.holder().built();
         self.ensure_thawed(Frozen::Possibly);
         Ok(())
     }

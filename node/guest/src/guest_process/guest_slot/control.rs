@@ -64,6 +64,11 @@ impl Attempt {
     }
 }
 
+fn find_disk(guest: &Guest, is_wanted: impl Fn(&DiskSpec) -> bool) -> Option<DiskSpec> {
+    let spec = guest.spec();
+    spec.disks.iter().find(|disk| is_wanted(disk)).cloned()
+}
+
 fn outdated() -> CodedError {
     CodedError::new(ErrorCode::Conflict, "this change of the VM has ended")
 }
@@ -208,12 +213,7 @@ impl GuestSlot {
                 });
                 let file = receive(1).map_err(failed)?.remove(0);
                 // What follows would replace and close the file of the disk that is there.
-                if guest
-                    .spec()
-                    .disks
-                    .iter()
-                    .any(|disk| disk.id == spec.id || disk.path == spec.path)
-                {
+                if find_disk(guest, |disk| disk.id == spec.id || disk.path == spec.path).is_some() {
                     return Err(CodedError::new(
                         ErrorCode::AlreadyExists,
                         format!("the VM already has disk {}", spec.id),
@@ -263,10 +263,8 @@ impl GuestSlot {
             let mut attempt = locked(&self.controls.attempt);
             (attempt.has_asked, attempt.mounted) = (true, mounted);
         }
-        locked(&self.controls.attempt)
-            .flush_failure
-            .clone()
-            .map_or(Ok(()), Err)?;
+        let flush_failure = locked(&self.controls.attempt).flush_failure.clone();
+        flush_failure.map_or(Ok(()), Err)?;
         for id in target.remove.iter().filter(|id| guest.has_ejected(id)) {
             self.unplug(guest, id).inspect_err(|error| {
                 locked(&self.controls.attempt).flush_failure = Some(error.clone());
@@ -276,14 +274,9 @@ impl GuestSlot {
             .remove_ejected_vcpus()
             .map_err(|error| error.coded())?;
         for (id, bytes) in disk_bytes {
-            if guest
-                .disk_content(id)
-                .is_some_and(|disk| disk.bytes() < *bytes)
-                && guest
-                    .spec()
-                    .disks
-                    .iter()
-                    .any(|disk| disk.id == *id && !disk.read_only)
+            let content = guest.disk_content(id);
+            if content.is_some_and(|disk| disk.bytes() < *bytes)
+                && find_disk(guest, |disk| disk.id == *id && !disk.read_only).is_some()
             {
                 self.options.mirrors.wait_size(id, *bytes)?;
                 guest.grow_disk(id, *bytes).map_err(|error| error.coded())?;
@@ -346,12 +339,7 @@ impl GuestSlot {
 
     /// Whoever gets a volume next must find every write of this guest, on every replica.
     fn unplug(&self, guest: &Guest, id: &str) -> Result<(), CodedError> {
-        let disk = guest
-            .spec()
-            .disks
-            .iter()
-            .find(|disk| disk.id == id)
-            .cloned();
+        let disk = find_disk(guest, |disk| disk.id == id);
         if let Some(content) = guest
             .disk_content(id)
             .filter(|_| disk.as_ref().is_some_and(|disk| !disk.read_only))

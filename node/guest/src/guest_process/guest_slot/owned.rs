@@ -3,8 +3,7 @@
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, Weak, mpsc};
-use std::thread;
+use std::sync::{Arc, Mutex, Weak, mpsc};
 use std::time::Duration;
 
 use godwit_migration::driver::Window;
@@ -75,16 +74,8 @@ impl Cluster {
         }
     }
 
-    pub(super) fn holder(&self) -> &Arc<Holder> {
-        &self.holder
-    }
-
     pub(super) fn awaits_guest(&self) -> bool {
         self.awaits.load(Ordering::Acquire)
-    }
-
-    fn leaving(&self) -> MutexGuard<'_, Going> {
-        locked(&self.leaving)
     }
 }
 
@@ -129,13 +120,13 @@ impl GuestSlot {
     /// The guest's right to run here.
     #[must_use]
     pub fn holder(&self) -> &Arc<Holder> {
-        self.cluster.holder()
+        &self.cluster.holder
     }
 
     pub(super) fn standing(&self) -> MandateStatus {
         // A standby resumes the VM before it clears its status, so it never appears to have neither.
         let standby = self.protection.status.status();
-        let held = self.cluster.holder().standing();
+        let held = self.holder().standing();
         let (mandate, state, ran) = match held {
             Some((mandate, state, ran)) => (Some(mandate), state, ran),
             None => (None, MandateState::Waiting, false),
@@ -144,7 +135,7 @@ impl GuestSlot {
             Some(reason) => MandateState::Ended(reason),
             None => state,
         };
-        let departure = self.cluster.leaving().departure();
+        let departure = locked(&self.cluster.leaving).departure();
         MandateStatus {
             mandate,
             state,
@@ -180,7 +171,7 @@ impl GuestSlot {
             listen: listen.into(),
             patience: Duration::from_millis(request.patience_ms),
             recovery_window: None,
-            guest: self.cluster.holder().mandate().map(|mandate| mandate.guest),
+            guest: self.holder().mandate().map(|mandate| mandate.guest),
         };
         let here = Here {
             disks: request.overrides.disks.clone(),
@@ -205,8 +196,7 @@ impl GuestSlot {
                 machine.end(ExitReason::Failed(error));
             }
         };
-        let spawned = thread::Builder::new().name("await".into()).spawn(receive);
-        spawned.map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?;
+        crate::spawn("await", receive)?;
         told.recv_timeout(LISTENS).unwrap_or_else(|_| {
             Err(CodedError::new(
                 ErrorCode::Other,
@@ -225,7 +215,7 @@ impl GuestSlot {
         let (ask, asked) = watch::channel(false);
         let (open, opened) = watch::channel(false);
         {
-            let mut leaving = self.cluster.leaving();
+            let mut leaving = locked(&self.cluster.leaving);
             if let Going::UnderWay { .. } = *leaving {
                 let text = "the VM is already being migrated";
                 return Err(CodedError::new(ErrorCode::AlreadyMigrating, text)
@@ -246,18 +236,15 @@ impl GuestSlot {
                 Err(error) => (Parting::Kept(error), "{}".to_owned()),
             };
             let stage = Leaving::Ended { parting, receipt };
-            *machine.cluster.leaving() = Going::Over(Departure { migration, stage });
+            *locked(&machine.cluster.leaving) = Going::Over(Departure { migration, stage });
         };
-        let spawned = thread::Builder::new().name("leave".into()).spawn(go);
-        spawned.map(drop).map_err(|error| {
-            *self.cluster.leaving() = Going::Nowhere;
-            CodedError::from_error(ErrorCode::Other, &error)
-        })
+        let spawned = crate::spawn("leave", go).map(drop);
+        spawned.inspect_err(|_| *locked(&self.cluster.leaving) = Going::Nowhere)
     }
 
     /// Allows the migration under way to hand the guest over.
     pub(super) fn open_window(&self) {
-        if let Going::UnderWay { open, .. } = &*self.cluster.leaving() {
+        if let Going::UnderWay { open, .. } = &*locked(&self.cluster.leaving) {
             // The migration may be over.
             open.send_replace(true);
         }

@@ -64,6 +64,7 @@ impl GuestSlot {
         request: StandbyRequest,
     ) -> Result<Response, CodedError> {
         let protection = &self.protection;
+        let wrong_state = |text| CodedError::new(ErrorCode::WrongState, text);
         match request {
             StandbyRequest::Await(standby, request) => return self.follow(standby, request),
             StandbyRequest::Protect(standby) => self.protect(standby)?,
@@ -72,17 +73,11 @@ impl GuestSlot {
             }
             StandbyRequest::TakeOver => match protection.follower.get() {
                 Some(follower) => follower.decide(true),
-                None => {
-                    return Err(CodedError::new(
-                        ErrorCode::WrongState,
-                        "this VM process is not a standby",
-                    ));
-                }
+                None => return Err(wrong_state("this VM process is not a standby")),
             },
             StandbyRequest::SwitchOver if self.switch_over() => {}
             StandbyRequest::SwitchOver => {
-                let text = "the VM has no standby that could take over";
-                return Err(CodedError::new(ErrorCode::WrongState, text));
+                return Err(wrong_state("the VM has no standby that could take over"));
             }
             StandbyRequest::Wait(known) => {
                 protection
@@ -178,9 +173,9 @@ impl GuestSlot {
         *locked(&protection.primary) = Some(primary.clone());
         let (slot, end) = (self.clone(), primary.clone());
         let run = move || end.end(slot.run_primary(&end).err());
-        match thread::Builder::new().name("checkpoint".into()).spawn(run) {
+        match crate::spawn("checkpoint", run) {
             Ok(thread) => sending.thread = Some(thread),
-            Err(error) => primary.end(Some(CodedError::from_error(ErrorCode::Other, &error))),
+            Err(error) => primary.end(Some(error)),
         }
         Ok(())
     }

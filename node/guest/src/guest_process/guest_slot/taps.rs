@@ -3,7 +3,7 @@
 
 use std::fs::File;
 use std::io;
-use std::sync::{Mutex, MutexGuard};
+use std::sync::Mutex;
 
 use godwit_proto::cluster::limits::MAX_GUEST_NETWORKS;
 use godwit_proto::codes::{CodedError, ErrorCode};
@@ -21,7 +21,7 @@ pub(super) struct Taps(Mutex<Option<TapQueues>>);
 impl Taps {
     /// Duplicates the queues for a guest that is being built.
     pub(super) fn copies(&self) -> Result<Option<TapQueues>, CodedError> {
-        let kept = self.kept();
+        let kept = locked(&self.0);
         let Some(taps) = &*kept else { return Ok(None) };
         let copies = taps.iter().map(|(id, queues)| {
             let queues = queues.iter().map(File::try_clone);
@@ -35,18 +35,14 @@ impl Taps {
 
     /// Closes the queues of one NIC.
     pub(super) fn remove(&self, id: &str) {
-        self.kept()
-            .iter_mut()
-            .for_each(|taps| taps.retain(|(of, _)| of != id));
+        if let Some(taps) = &mut *locked(&self.0) {
+            taps.retain(|(of, _)| of != id);
+        }
     }
 
     /// Closes the queues.
     pub(super) fn clear(&self) {
-        *self.kept() = None;
-    }
-
-    fn kept(&self) -> MutexGuard<'_, Option<TapQueues>> {
-        locked(&self.0)
+        *locked(&self.0) = None;
     }
 }
 
@@ -79,7 +75,7 @@ impl GuestSlot {
             let of_tap = queues.by_ref().take(tap.queues.into()).collect();
             (tap.id, of_tap)
         });
-        *self.taps.kept() = Some(taps.collect());
+        *locked(&self.taps.0) = Some(taps.collect());
     }
 }
 

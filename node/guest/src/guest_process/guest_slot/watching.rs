@@ -1,9 +1,8 @@
 //! The thread that resets the guest when it asks for that, and ends it when it stops.
 
 use std::sync::Arc;
-use std::thread;
 
-use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::codes::CodedError;
 use godwit_proto::process::ExitReason;
 use godwit_vmm::guest::GuestEvent;
 
@@ -14,13 +13,9 @@ impl GuestSlot {
     /// Starts the thread that waits for the guest's end.
     pub(super) fn watch(self: &Arc<Self>) -> Result<(), CodedError> {
         let machine = self.clone();
-        let watcher = thread::Builder::new()
-            .name("watch".into())
-            .spawn(move || machine.watch_guest());
-        watcher.map(drop).map_err(|error| {
-            let error = CodedError::from_error(ErrorCode::Other, &error);
+        let watcher = crate::spawn("watch", move || machine.watch_guest());
+        watcher.map(drop).inspect_err(|error| {
             self.end(ExitReason::Failed(error.clone()));
-            error
         })
     }
 

@@ -13,22 +13,15 @@ use super::{MirroredDisk, Mirrors, Route, disk_error};
 impl MirroredDisk {
     /// The other replicas then have all writes, whatever becomes of the syncs of the file (REP-33).
     fn is_remote(&self) -> bool {
-        self.mirror.route() == Route::Remote
-            && !self
-                .mirror
-                .writeback()
-                .lost_writes()
-                .load(Ordering::Relaxed)
+        let lost_writes = self.mirror.writeback().lost_writes();
+        self.mirror.route() == Route::Remote && !lost_writes.load(Ordering::Relaxed)
     }
 }
 
 impl Mirrors {
     /// Fails if a migration would lose a write error that the guest has yet to get.
     pub(crate) fn check_write_errors(&self) -> Result<(), CodedError> {
-        let failed = self
-            .disks()
-            .into_iter()
-            .find(|disk| disk.mirror.writeback().has_error() && !disk.is_remote());
+        let failed = self.find(|disk| disk.mirror.writeback().has_error() && !disk.is_remote());
         failed.map_or(Ok(()), |disk| {
             Err(disk_error(&disk.id, "the host has lost some of its writes")
                 .with_fix("check the host's disk, then run `sync` in the guest or restart the VM"))
@@ -88,7 +81,7 @@ mod tests {
         let sync = move || results.recv().unwrap_or(Ok(()));
         disk.mirror.writeback().start(sync).unwrap();
         disk.note_write(0..1 << 30);
-        mirrors.lock().push(disk.clone());
+        crate::locked(&mirrors.disks).push(disk.clone());
         (mirrors, disk, finish)
     }
 
@@ -98,13 +91,8 @@ mod tests {
         mirrors.check_write_errors().unwrap();
         mirrors.finish_syncs(Duration::ZERO).unwrap_err();
         finish.send(Err(io::ErrorKind::StorageFull.into())).unwrap();
-        assert!(
-            mirrors
-                .finish_syncs(TIMEOUT)
-                .unwrap_err()
-                .message
-                .contains("lost")
-        );
+        let error = mirrors.finish_syncs(TIMEOUT).unwrap_err();
+        assert!(error.message.contains("lost"), "{error}");
 
         // The flush of a snapshot.
         disk.begin_sync();

@@ -2,7 +2,6 @@
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, mpsc};
-use std::thread;
 use std::time::{Duration, Instant};
 
 use godwit_control_plane::ownership::standby::{Follower, heartbeat_interval};
@@ -89,8 +88,7 @@ impl FollowerEnd {
                 ));
             }
         };
-        let spawned = thread::Builder::new().name("standby".into()).spawn(run);
-        spawned.map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?;
+        crate::spawn("standby", run)?;
         Ok((end, Response::Awaiting { address, token }))
     }
 
