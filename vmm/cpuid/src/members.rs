@@ -10,6 +10,7 @@ use super::baseline::{Baseline, Features, MAX_COMPONENT, PHYSICAL_BITS};
 use super::features::{self, WORD_COUNT};
 use super::host::HostCpu;
 use super::level::Level;
+use super::text::invalid;
 use super::xstate::{Component, OWNERS};
 
 /// The CPU features that `host` can offer to guests whose vCPUs run on `processor`.
@@ -77,19 +78,18 @@ impl Baseline {
     /// [`CpuError::Parse`]: this build does not know a name, so a guest would have fewer features
     /// here than on other nodes.
     pub fn from_features(features: &CpuFeatures) -> Result<Self, CpuError> {
-        let refuse = |text: &str, problem| CpuError::Parse {
-            text: text.chars().take(80).collect(),
-            problem,
-        };
         let unknown = features
             .features
             .iter()
             .find(|name| features::find(name).is_none());
         if let Some(name) = unknown {
-            return Err(refuse(name, "the feature is unknown to this version"));
+            return Err(invalid(name, "the feature is unknown to this version"));
         }
         if !PHYSICAL_BITS.contains(&features.physical_bits) {
-            return Err(refuse("physical address bits", "must be between 32 and 52"));
+            return Err(invalid(
+                "physical address bits",
+                "must be between 32 and 52",
+            ));
         }
         let components = features.components.iter().map(|component| Component {
             number: component.number,
@@ -99,7 +99,7 @@ impl Baseline {
         });
         let vendor = features.vendor.parse();
         let mut baseline = Self {
-            vendor: vendor.map_err(|_| refuse(&features.vendor, "unknown vendor"))?,
+            vendor: vendor.map_err(|_| invalid(&features.vendor, "unknown vendor"))?,
             signature: features.signature,
             physical_bits: features.physical_bits,
             features: Features::named(features.features.iter().map(String::as_str)),

@@ -159,7 +159,7 @@ impl Draft {
     }
 }
 
-fn invalid(text: &str, problem: &'static str) -> CpuError {
+pub(super) fn invalid(text: &str, problem: &'static str) -> CpuError {
     CpuError::Parse {
         text: text.chars().take(MAX_QUOTE).collect(),
         problem,

@@ -4,7 +4,7 @@
 //! implements the traits of [`godwit_vcpu_interface::interrupt`], so devices work as on KVM.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use godwit_memory::layout::IOAPIC_START;
 use godwit_vcpu_interface::interrupt::{
@@ -15,6 +15,7 @@ use vmm_sys_util::eventfd::EventFd;
 
 use super::machine::Machine;
 use super::smp::event;
+use crate::locked;
 
 const PINS: usize = 24;
 /// Mask bit, in an entry of the I/O APIC and in a local vector table.
@@ -66,10 +67,6 @@ impl Default for Interrupts {
 }
 
 impl Interrupts {
-    fn ioapic(&self) -> MutexGuard<'_, IoApic> {
-        self.ioapic.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Signals the doorbell at `address`; returns whether there is one.
     pub(super) fn ring(&self, address: u64) -> bool {
         let doorbells = self
@@ -86,7 +83,7 @@ impl Interrupts {
 
     /// The I/O APIC's registers: an index, and a window to the register that it selects.
     pub(super) fn ioapic_read(&self, offset: u64) -> u32 {
-        let chip = self.ioapic();
+        let chip = locked(&self.ioapic);
         match (offset, chip.select) {
             (0, select) => select,
             // The arbitration ID follows the ID.
@@ -100,7 +97,7 @@ impl Interrupts {
     }
 
     fn ioapic_write(&self, offset: u64, value: u32) {
-        let mut chip = self.ioapic();
+        let mut chip = locked(&self.ioapic);
         match (offset, chip.select) {
             (0, _) => chip.select = value & 0xff,
             (0x10, 0) => chip.id = value >> 24 & 0xf,
@@ -136,7 +133,7 @@ impl Interrupts {
     /// The state in the format of KVM's union with `kvm_ioapic_state`: base address, selected register, id,
     /// pending pins, padding, entries.
     pub(super) fn save_ioapic(&self) -> [u8; 512] {
-        let chip = self.ioapic();
+        let chip = locked(&self.ioapic);
         let mut bytes = [0; 512];
         bytes[0..8].copy_from_slice(&IOAPIC_START.to_le_bytes());
         bytes[8..12].copy_from_slice(&chip.select.to_le_bytes());
@@ -151,7 +148,7 @@ impl Interrupts {
     }
 
     pub(super) fn restore_ioapic(&self, bytes: &[u8; 512]) {
-        let mut chip = self.ioapic();
+        let mut chip = locked(&self.ioapic);
         chip.select = u32::from(bytes[8]);
         chip.id = u32::from(bytes[12] & 0xf);
         for (entry, saved) in chip
@@ -210,12 +207,12 @@ impl Machine {
 
     pub(super) fn ioapic_write(&self, offset: u64, value: u32) {
         self.interrupts.ioapic_write(offset, value);
-        self.send_asserted(&mut self.interrupts.ioapic());
+        self.send_asserted(&mut locked(&self.interrupts.ioapic));
     }
 
     /// Ends a level-triggered interrupt, which repeats if its pin is still asserted.
     pub(super) fn end_of_interrupt(&self, vector: u8) {
-        let mut chip = self.interrupts.ioapic();
+        let mut chip = locked(&self.interrupts.ioapic);
         for entry in chip
             .entries
             .iter_mut()
@@ -227,7 +224,7 @@ impl Machine {
     }
 
     fn set_level(&self, pin: usize, is_asserted: bool) {
-        let mut chip = self.interrupts.ioapic();
+        let mut chip = locked(&self.interrupts.ioapic);
         let rises = is_asserted && chip.asserted >> pin & 1 == 0;
         chip.asserted = chip.asserted & !(1 << pin) | u32::from(is_asserted) << pin;
         self.send_asserted(&mut chip);
@@ -258,7 +255,7 @@ impl Machine {
     /// Handles an edge on a pin of the I/O APIC, and on the PIC's line with the same number.
     pub(super) fn pulse(&self, pin: usize) {
         self.raise_pc_line(pin);
-        let entry = self.interrupts.ioapic().entries[pin];
+        let entry = locked(&self.interrupts.ioapic).entries[pin];
         if entry & MASKED == 0 {
             self.send(NO_PROCESSOR, (entry >> 56) as u32, entry as u32 & 0xfff);
         }
@@ -318,7 +315,7 @@ struct Message {
 
 impl Message {
     fn set(&self, message: Option<MsiMessage>) {
-        *self.message.lock().unwrap_or_else(PoisonError::into_inner) = message;
+        *locked(&self.message) = message;
     }
 }
 
@@ -343,7 +340,7 @@ impl MsiVector for Message {
     }
 
     fn trigger(&self) -> Result<(), InterruptError> {
-        let message = *self.message.lock().unwrap_or_else(PoisonError::into_inner);
+        let message = *locked(&self.message);
         if let Some(MsiMessage { address, data }) = message {
             let address = address as u32;
             let logical = (address >> 2 & 1) << 11;

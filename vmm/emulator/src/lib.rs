@@ -54,8 +54,8 @@ mod tests;
 
 use std::fmt;
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use godwit_memory::BitmapParts;
 use godwit_memory::GuestRam;
@@ -269,4 +269,9 @@ impl Kicker {
         let mailbox = &self.machine.processors[self.id];
         mailbox.kicked.store(false, Ordering::SeqCst);
     }
+}
+
+/// Locks `mutex`, also after a thread has panicked with it.
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

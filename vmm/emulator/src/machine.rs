@@ -18,6 +18,7 @@ use super::clock::Clock;
 use super::interrupts::Interrupts;
 use super::pc::PcChips;
 use super::smp::{CodeMap, Mailbox, Request};
+use crate::locked;
 
 /// The most processors of a guest: a page's code owners are the bits of one byte.
 pub(super) const MAX_VCPUS: u32 = 8;
@@ -348,10 +349,7 @@ impl Machine {
 
     /// The state of the interrupt controllers, in KVM's format.
     pub(super) fn save_irqchip(&self) -> IrqchipState {
-        let mut state = self
-            .legacy
-            .lock()
-            .unwrap_or_else(std::sync::PoisonError::into_inner)
+        let mut state = locked(&self.legacy)
             .clone()
             .unwrap_or_else(super::state::masked_legacy);
         state.ioapic = self.interrupts.save_ioapic();
@@ -362,10 +360,7 @@ impl Machine {
     pub(super) fn restore_irqchip(&self, state: &IrqchipState) {
         self.interrupts.restore_ioapic(&state.ioapic);
         self.restore_pc(state);
-        *self
-            .legacy
-            .lock()
-            .unwrap_or_else(std::sync::PoisonError::into_inner) = Some(state.clone());
+        *locked(&self.legacy) = Some(state.clone());
     }
 
     pub(super) fn save_clock(&self) -> ClockState {

@@ -5,14 +5,15 @@
 //! makes all others drop the code. Both wait for the answers, and serve requests of others meanwhile. A processor that
 //! sleeps or is not running the guest need not answer: it serves its requests before it continues.
 
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread::Thread;
 use std::time::Duration;
 
 use godwit_memory::layout::PAGE_SIZE;
 
 use super::cpu::Cpu;
+use crate::locked;
 
 /// Number of spins after which the waiting thread yields its core, because the other processor may need it.
 const SPINS: u32 = 1024;
@@ -82,7 +83,7 @@ impl Mailbox {
 
     /// Marks the processor as running, on the calling thread.
     pub(super) fn begin(&self) {
-        *self.thread.lock().unwrap_or_else(PoisonError::into_inner) = Some(std::thread::current());
+        *locked(&self.thread) = Some(std::thread::current());
         self.parked.store(false, Ordering::SeqCst);
         self.attention.store(true, Ordering::SeqCst);
     }
@@ -115,7 +116,7 @@ impl Mailbox {
     pub(super) fn notice(&self) {
         self.attention.store(true, Ordering::SeqCst);
         if self.parked.load(Ordering::SeqCst)
-            && let Some(thread) = &*self.thread.lock().unwrap_or_else(PoisonError::into_inner)
+            && let Some(thread) = &*locked(&self.thread)
         {
             thread.unpark();
         }
@@ -130,13 +131,9 @@ impl Mailbox {
         self.parked.store(false, Ordering::SeqCst);
     }
 
-    fn requests(&self) -> MutexGuard<'_, Vec<Request>> {
-        self.requests.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Sends a request; returns a ticket to wait for.
     pub(super) fn ask(&self, request: Request) -> u64 {
-        let mut requests = self.requests();
+        let mut requests = locked(&self.requests);
         requests.push(request);
         let ticket = self.sent.fetch_add(1, Ordering::SeqCst) + 1;
         drop(requests);
@@ -209,13 +206,7 @@ impl super::machine::Machine {
         for id in count..self.present.swap(count, Ordering::SeqCst) {
             let mailbox = &self.processors[id];
             // One that has never run owns no code.
-            if mailbox
-                .thread
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .take()
-                .is_some()
-            {
+            if locked(&mailbox.thread).take().is_some() {
                 self.code
                     .pages
                     .iter()
@@ -224,7 +215,7 @@ impl super::machine::Machine {
                         owners.fetch_and(!(1 << id), Ordering::SeqCst);
                     });
             }
-            mailbox.requests().clear();
+            locked(&mailbox.requests).clear();
             mailbox
                 .served
                 .store(mailbox.sent.load(Ordering::SeqCst), Ordering::SeqCst);
@@ -242,7 +233,7 @@ impl Cpu {
             return;
         }
         let (requests, sent) = {
-            let mut requests = mailbox.requests();
+            let mut requests = locked(&mailbox.requests);
             (
                 std::mem::take(&mut *requests),
                 mailbox.sent.load(Ordering::SeqCst),

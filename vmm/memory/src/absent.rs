@@ -3,11 +3,12 @@
 //! This is pure bookkeeping, and many threads can use it at once.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use super::layout::PAGE_SIZE;
 use super::post_copy::PostCopyError;
 use super::shrinking_set::ShrinkingSet;
+use crate::locked;
 
 /// Most huge pages that can be incomplete at a time: 128 MiB. A source sends each huge page over
 /// one stream, so at most as many are incomplete as there are streams and requests.
@@ -104,7 +105,7 @@ impl AbsentPages {
     ) -> Result<Gathered, PostCopyError> {
         let index = first / self.unit;
         let whole_bytes = (self.unit * PAGE_SIZE) as usize;
-        let mut units = self.gathered.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut units = locked(&self.gathered);
         if units.len() >= MAX_GATHERED && !units.contains_key(&index) {
             return Err(PostCopyError::Scattered { most: MAX_GATHERED });
         }

@@ -6,12 +6,13 @@
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::MetadataExt;
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::{Mutex, OnceLock};
 
 use rustix::fs::{self, AtFlags, MemfdFlags, Mode, OFlags, SealFlags};
 use rustix::mount::{self, FsMountFlags, FsOpenFlags, MountAttrFlags};
 
 use super::HugePages;
+use crate::locked;
 
 /// The file's name in `/proc/PID/maps`.
 const NAME: &str = "godwit-guest-memory";
@@ -53,10 +54,7 @@ pub(super) fn create(bytes: u64, huge_pages: HugePages) -> io::Result<File> {
 /// An empty, unlinked file on a new tmpfs, which exists as long as the file does.
 pub(super) fn tmpfs_file() -> io::Result<File> {
     if let Some(prepared) = PREPARED.get() {
-        let file = prepared
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take();
+        let file = locked(prepared).take();
         return file.ok_or_else(|| io::ErrorKind::PermissionDenied.into());
     }
     let context = mount::fsopen("tmpfs", FsOpenFlags::FSOPEN_CLOEXEC)?;

@@ -4,7 +4,7 @@
 //! fault and no pause: some pages are hashed twice. A write that does not change the content goes unnoticed. A guest
 //! that writes little changes only an occasional page of the sample, so the values are averaged.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use std::os::unix::fs::FileExt;
@@ -14,6 +14,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::GuestRam;
 use super::layout::PAGE_SIZE;
+use crate::locked;
 
 /// Pages in a sample: 8 MiB are read, twice.
 const PAGES: u64 = 2048;
@@ -60,7 +61,7 @@ impl DirtyRate {
     }
 
     fn at(&self, now: Instant, cpu_time: Duration, ram: &GuestRam) -> Option<u64> {
-        let mut stage = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut stage = locked(&self.0);
         let due = |(since, _)| now.saturating_duration_since(since) >= PAUSE;
         match stage.sample.take() {
             Some(sample) if now.saturating_duration_since(sample.began) >= LEAST => {

@@ -3,7 +3,7 @@
 //! Nothing is returned while the dirty log is on or pages are missing. A migration could read a page just before it becomes a
 //! hole, and in post-copy a hole means a page that has not arrived. A later migration skips the holes as it skips all zeros.
 
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 
 use vm_memory::bitmap::Bitmap;
 use vm_memory::{GuestAddress, GuestMemoryBackend};
@@ -11,6 +11,7 @@ use vm_memory::{GuestAddress, GuestMemoryBackend};
 use super::GuestRam;
 use super::layout::{FIRMWARE_START, PAGE_SIZE};
 use super::untracked::UntrackedWriter;
+use crate::locked;
 
 /// Punches holes in a guest's memory.
 pub struct Discarder {
@@ -33,7 +34,7 @@ impl Discarder {
     /// Discards the whole pages in `len` bytes from the guest physical `address` on, which then read as zeros. Ignores what is
     /// not RAM. Returns false if nothing can be discarded now.
     pub fn discard(&self, address: u64, len: u64) -> bool {
-        let _busy = self.busy.lock().unwrap_or_else(PoisonError::into_inner);
+        let _busy = locked(&self.busy);
         if !self.ram.untracked_writers().are_allowed() {
             return false;
         }

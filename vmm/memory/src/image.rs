@@ -17,6 +17,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::GuestRam;
 use super::layout::PAGE_SIZE;
+use crate::locked;
 
 /// Smallest chunk, bytes: a page fault of a lazy restore reads at least this much.
 const MIN_CHUNK: u64 = 64 << 10;
@@ -136,7 +137,7 @@ pub fn write(ram: &GuestRam, file: &File) -> Result<(SnapshotMemory, u64), Image
             let at = offset + index as u64 * chunk;
             let digest = xxh3_64(bytes);
             if digest != zero_digest {
-                lock(&digests)[(at / chunk) as usize] = digest;
+                locked(&digests)[(at / chunk) as usize] = digest;
                 file.write_all_at(bytes, at)
                     .map_err(|source| ImageError::Write { offset: at, source })?;
                 written.fetch_add(bytes.len() as u64, Ordering::Relaxed);
@@ -146,9 +147,7 @@ pub fn write(ram: &GuestRam, file: &File) -> Result<(SnapshotMemory, u64), Image
     })?;
     let description = SnapshotMemory {
         chunk_bytes: chunk as u32,
-        digests: digests
-            .into_inner()
-            .unwrap_or_else(std::sync::PoisonError::into_inner),
+        digests: std::mem::take(&mut *locked(&digests)),
         file_bytes: ram.bytes(),
     };
     Ok((description, written.into_inner()))
@@ -166,11 +165,11 @@ pub fn describe(file: &File, bytes: u64) -> Result<SnapshotMemory, ImageError> {
             .map_err(|source| ImageError::Read { offset, source })?;
         for (index, bytes) in ((offset / chunk) as usize..).zip(buffer.chunks(chunk as usize)) {
             let digest = xxh3_64(bytes);
-            lock(&digests)[index] = digest;
+            locked(&digests)[index] = digest;
         }
         Ok(())
     })?;
-    let digests = std::mem::take(&mut *lock(&digests));
+    let digests = std::mem::take(&mut *locked(&digests));
     Ok(SnapshotMemory {
         chunk_bytes: chunk as u32,
         digests,
@@ -189,7 +188,7 @@ fn short_last_chunk(
     let tail = zeros.len() as u64 % chunk;
     if tail != 0 {
         let last = (offset + zeros.len() as u64) / chunk;
-        lock(digests)[last as usize] = xxh3_64(&vec![0; tail as usize]);
+        locked(digests)[last as usize] = xxh3_64(&vec![0; tail as usize]);
     }
     Ok(())
 }
@@ -218,12 +217,6 @@ pub fn read(ram: &GuestRam, file: &File, description: &SnapshotMemory) -> Result
         }
         Ok(())
     })
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex
-        .lock()
-        .unwrap_or_else(std::sync::PoisonError::into_inner)
 }
 
 /// Calls `work(offset, buffer)` for each batch of `0..bytes`, on several threads. Stops at the

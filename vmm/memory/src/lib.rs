@@ -1,5 +1,7 @@
 //! Guest memory: its layout and backing, the log of writes by devices, and how it is filled on demand.
 
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
 use vm_memory::GuestMemoryMmap;
 
 mod absent;
@@ -27,3 +29,8 @@ pub use slot::MemorySlot;
 /// The guest's memory, as devices and the loader see it. Every write through it marks the page in
 /// the region's bitmap, from which the dirty log learns of writes by devices.
 pub type GuestMemory = GuestMemoryMmap<DeviceLog>;
+
+/// Locks `mutex`, also after a thread has panicked with it.
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -12,7 +12,7 @@
 use std::io;
 use std::os::fd::AsRawFd;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 
 use vmm_sys_util::epoll::{ControlOperation, Epoll, EpollEvent, EventSet};
@@ -23,6 +23,7 @@ use super::layout::PAGE_SIZE;
 use super::missing::{MissingError, MissingMemory};
 use super::ram::split_at_blocks;
 use super::{GuestRam, HugePages};
+use crate::locked;
 
 /// Tokens of the listening thread's event sources.
 const FAULT: u64 = 0;
@@ -248,8 +249,7 @@ impl PostCopy {
         }
         // A write fails only when the counter is full, and then the thread is signalled already.
         let _ = self.stop.write(1);
-        let thread = self.thread.lock().unwrap_or_else(PoisonError::into_inner);
-        let thread = { thread }.take();
+        let thread = locked(&self.thread).take();
         if let Some(thread) = thread
             && thread.join().is_err()
         {

@@ -4,7 +4,9 @@
 //! missing pages, because a kernel thread that waits for a page cannot be stopped.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
+
+use crate::locked;
 
 /// A writer that bypasses the dirty log.
 pub trait UntrackedWriter: Send + Sync {
@@ -29,7 +31,7 @@ pub struct Suspension(Arc<UntrackedWriters>);
 impl UntrackedWriters {
     /// Adds a writer that has not started yet.
     pub fn register(&self, writer: Weak<dyn UntrackedWriter>) {
-        self.lock().push(writer);
+        locked(&self.writers).push(writer);
     }
 
     /// Whether no suspension is in effect.
@@ -46,11 +48,10 @@ impl UntrackedWriters {
     }
 
     fn writers(&self) -> Vec<Arc<dyn UntrackedWriter>> {
-        self.lock().iter().filter_map(Weak::upgrade).collect()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Vec<Weak<dyn UntrackedWriter>>> {
-        self.writers.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.writers)
+            .iter()
+            .filter_map(Weak::upgrade)
+            .collect()
     }
 }
 
@@ -69,12 +70,12 @@ pub struct SuspensionSlot(Mutex<Option<Suspension>>);
 impl SuspensionSlot {
     /// Suspends `writers` until [`Self::end`].
     pub fn begin(&self, writers: &Arc<UntrackedWriters>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(writers.suspend());
+        *locked(&self.0) = Some(writers.suspend());
     }
 
     /// Ends the suspension, if there is one.
     pub fn end(&self) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *locked(&self.0) = None;
     }
 }
 

@@ -88,19 +88,12 @@ impl BootRegisters {
     /// These registers as KVM's structures. `reset` has the special registers of a new vCPU, from
     /// which registers are taken that no boot protocol sets, such as the local APIC's base.
     pub fn to_kvm(self, reset: kvm_sregs) -> (kvm_regs, kvm_sregs) {
-        let GeneralRegisters {
-            rip,
-            rsp,
-            rbx,
-            rsi,
-            rflags,
-        } = self.general;
         let general = kvm_regs {
-            rip,
-            rsp,
-            rbx,
-            rsi,
-            rflags,
+            rip: self.general.rip,
+            rsp: self.general.rsp,
+            rbx: self.general.rbx,
+            rsi: self.general.rsi,
+            rflags: self.general.rflags,
             ..Default::default()
         };
         let data = self.data.to_kvm();

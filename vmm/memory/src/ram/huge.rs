@@ -8,7 +8,7 @@
 
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, Weak};
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -90,6 +90,10 @@ impl HugeState {
         }
     }
 
+    fn mode_mut(&self) -> RwLockWriteGuard<'_, Mode> {
+        self.mode.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// `Some` while huge pages are enabled; they stay so until it is dropped.
     fn enabled(&self) -> Option<RwLockReadGuard<'_, Mode>> {
         let mode = self.mode.read().unwrap_or_else(PoisonError::into_inner);
@@ -130,11 +134,7 @@ impl GuestRam {
 
     /// Returns whether they were enabled already.
     fn enable_huge_pages(&self) -> bool {
-        let mut mode = self
-            .huge
-            .mode
-            .write()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut mode = self.huge.mode_mut();
         let was_enabled = matches!(*mode, Mode::Huge);
         if !was_enabled {
             self.advise_all(libc::MADV_HUGEPAGE);
@@ -149,11 +149,7 @@ impl GuestRam {
         if self.huge_pages == HugePages::Huge2M {
             return true;
         }
-        let mut mode = self
-            .huge
-            .mode
-            .write()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut mode = self.huge.mode_mut();
         if !matches!(*mode, Mode::Suspended(_)) {
             // Also for 4 KiB pages, because the host may enable huge pages for all shared memory.
             self.advise_all(libc::MADV_NOHUGEPAGE);
@@ -165,11 +161,7 @@ impl GuestRam {
 
     /// Creates no more huge pages, each of which would fill the holes of a balloon again. Existing ones stay.
     pub fn stop_huge_pages(&self) {
-        let mut mode = self
-            .huge
-            .mode
-            .write()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut mode = self.huge.mode_mut();
         if matches!(*mode, Mode::Huge) {
             self.advise_all(libc::MADV_NOHUGEPAGE);
             *mode = Mode::Small;
@@ -179,11 +171,7 @@ impl GuestRam {
     /// Enables transparent huge pages, and collapses existing 4 KiB pages in the background. No page may be missing.
     pub fn resume_huge_pages(self: &Arc<Self>) {
         if self.huge_pages != HugePages::Transparent || kernel_version() < GUARD_SINCE {
-            *self
-                .huge
-                .mode
-                .write()
-                .unwrap_or_else(PoisonError::into_inner) = Mode::Small;
+            *self.huge.mode_mut() = Mode::Small;
             return;
         }
         let is_huge = self.enable_huge_pages() && self.huge.on_tmpfs;
