@@ -60,7 +60,7 @@ async fn loops_that_join_and_leave_a_round_send_each_page_once_and_count_their_b
     let sent = Arc::new(SentPages::new(digests(), 0));
     let codec = CodecChooser::new(Compression::Off);
     let rounds = Rounds::start(source.bulk, &here, &sent, &codec);
-    let set = |count| *rounds.loops.deciding() = LoopCount::new(count, count);
+    let set = |count| *locked(&rounds.loops.deciding) = LoopCount::new(count, count);
     set(1);
     let mut round = tokio::spawn(rounds.send(1, PageSet::full(PAGES), None));
     let mut batches = vec![0; 6];
