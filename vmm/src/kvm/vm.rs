@@ -229,7 +229,7 @@ impl Vm {
     /// [`KvmError::Ioctl`].
     pub(crate) fn create_vcpu(&self, index: u32) -> Result<(Vcpu, Kicker), KvmError> {
         let fd = attempt("create a vCPU", self.fd.create_vcpu(u64::from(index)))?;
-        let kicker = Kicker::map(&fd, attempt("map a vCPU", self.fd.run_size()))?;
+        let kicker = Kicker::map(&fd, self.fd.run_size()).map_err(KvmError::ioctl("map a vCPU"))?;
         let ring = match self.ring_entries {
             0 => None,
             entries => Some(
