@@ -29,6 +29,7 @@
 
 pub mod advice;
 pub mod agent;
+mod commands;
 pub mod controller;
 pub mod feature_level;
 pub mod grace;

@@ -5,14 +5,15 @@
 use godwit_proto::cluster::{
     Applied, Capacity, Command, CpuChoice, CpuFeatures, CpuLevel, Entry, EntryHeader,
     FailoverPolicy, Guest, GuestCommand, GuestControl, GuestReport, GuestTemplate, Labels,
-    NetworkAttachment, NewGuest, NodeCommand, NodeCpu, NodeProcessor, NodeReport, ObjectRef,
-    ObservedState, PoolKind, ResourceCommand, RuleKind, Scope, Strength, VolumeAttachment,
+    NetworkAttachment, NewGuest, NodeCpu, NodeProcessor, NodeReport, ObjectRef, ObservedState,
+    PoolKind, ResourceCommand, RuleKind, Scope, Strength, VolumeAttachment,
 };
 use godwit_proto::guest::{BootSpec, HugePages, Kernel};
 use godwit_proto::id::{
     Generation, GuestId, NetworkId, NodeId, PoolId, RuleId, Timestamp, VolumeId,
 };
 
+use crate::commands;
 use crate::scheduler::{Demand, Inventory, Purpose, Scheduler};
 use crate::state::{Refusal, State, report_of};
 
@@ -100,12 +101,9 @@ impl Workload {
             made: 0,
         };
         for number in 0..POOLS {
-            workload.done(Command::Resource(ResourceCommand::CreatePool {
-                id: PoolId::from_bytes([number; 16]),
-                name: format!("pool-{number}"),
-                kind: PoolKind::Shared,
-                path: format!("pools/{number}"),
-            }));
+            let id = PoolId::from_bytes([number; 16]);
+            let (name, path) = (format!("pool-{number}"), format!("pools/{number}"));
+            workload.done(commands::create_pool(id, &name, PoolKind::Shared, &path));
         }
         for number in 0..NETWORKS {
             workload.done(Command::Resource(ResourceCommand::CreateNetwork {
@@ -120,11 +118,8 @@ impl Workload {
             let mut report = workload.node(number);
             change(&workload.state, &mut report);
             let node = report.id;
-            workload.done(Command::Node(NodeCommand::Join {
-                report: Box::new(report),
-                lower_baseline: true,
-            }));
-            workload.done(Command::Node(NodeCommand::GrantLease { node }));
+            workload.done(commands::join(report, true));
+            workload.done(commands::grant_lease(node));
         }
         for number in 0..size.services {
             workload.rule(number);
@@ -194,17 +189,11 @@ impl Workload {
     /// # Panics
     /// As [`Workload::new`].
     pub fn make(&mut self, new: NewGuest) {
-        for attachment in &new.template.volumes {
-            self.done(Command::Resource(ResourceCommand::CreateVolume {
-                replicas: 0,
-                id: attachment.volume,
-                name: format!("{}-root", new.name),
-                pool: PoolId::from_bytes([new.name.len() as u8 % POOLS; 16]),
-                node: None,
-                size_bytes: 1 << 30,
-                content: None,
-                image: None,
-            }));
+        let name = format!("{}-root", new.name);
+        let pool = PoolId::from_bytes([new.name.len() as u8 % POOLS; 16]);
+        for disk in &new.template.volumes {
+            let create = commands::create_volume(disk.volume, &name, pool, None, 1 << 30);
+            self.done(create);
         }
         self.done(Command::Guest(GuestCommand::Create(Box::new(new))));
     }
@@ -216,12 +205,7 @@ impl Workload {
         let inventory = self.state.inventory();
         let demand = Demand::new(&self.state, inventory, guest, Purpose::Start);
         let node = scheduler.choose(inventory, &demand)?;
-        self.done(Command::Guest(GuestCommand::Start {
-            guest: id,
-            node,
-            expected: None,
-            use_reserve: false,
-        }));
+        self.done(commands::start(id, node));
         self.report(id, ObservedState::Running).ok()?;
         Some(node)
     }
@@ -255,10 +239,7 @@ impl Workload {
         })?;
         let mut report = report_of(node.clone());
         report.cpu.processor = NodeProcessor::Software { max_vcpus };
-        self.apply(Command::Node(NodeCommand::Join {
-            report: Box::new(report),
-            lower_baseline: false,
-        }))
+        self.apply(commands::join(report, false))
     }
 
     /// Generates a witness.
@@ -422,20 +403,6 @@ impl Workload {
             kind,
             strength,
         }));
-    }
-}
-
-/// The request for a drain without a plan or options.
-#[cfg(test)]
-pub(crate) fn plain_drain(node: NodeId, operation: godwit_proto::id::OperationId) -> NodeCommand {
-    NodeCommand::Drain {
-        node,
-        operation,
-        plan: None,
-        use_reserve: false,
-        stopped_vms: false,
-        move_replicas: false,
-        stop_blocked_s: None,
     }
 }
 

@@ -197,8 +197,7 @@ impl Look<'_> {
         } else if let Some(migration) = process.may_have_switched() {
             // If the process has switched, it now serves memory and ignores the cancellation. If
             // not, it keeps the guest and is destroyed by a later call.
-            let guest = process.guest;
-            self.actions.push(Action::CancelSend { migration, guest });
+            self.cancel(process.guest, migration);
         } else {
             self.destroy(process.guest, process.epoch);
         }

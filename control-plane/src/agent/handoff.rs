@@ -19,12 +19,10 @@ use std::time::Duration;
 
 use godwit_proto::cluster::{
     AbortCause, Command, FailoverPolicy, HeartbeatAnswer, Labels, LeaseAnswer, LeaseState, Ledger,
-    MigrationCommand, MigrationPhase, MigrationReason, NodeCommand, NodeState, ObservedState,
-    Owner, Pledge, Window,
+    MigrationPhase, NodeState, ObservedState, Owner, Pledge, Window,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{Epoch, GuestId, MigrationId, NodeId, Revision};
-use godwit_proto::migrate::Terms;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::proposals::Proposals;
@@ -33,7 +31,8 @@ use crate::controller::desired;
 use crate::lease::ClockBound;
 use crate::ownership::{Origin, RunCommand, RunEvent, Runner};
 use crate::plan;
-use crate::workload::{Size, Workload};
+use crate::state::tests::commands;
+use crate::workload::Workload;
 
 mod search;
 
@@ -102,13 +101,14 @@ fn error() -> CodedError {
 }
 
 impl Process {
-    fn new(launch: &Launch, receiving: bool) -> Self {
+    /// Only the target of a migration has [`Origin::Moved`].
+    fn new(epoch: Epoch, leased: bool, origin: Origin) -> Self {
         Self {
-            epoch: launch.epoch,
-            runner: Runner::new(launch.epoch, launch.leased, launch.origin),
-            leased: launch.leased,
+            epoch,
+            runner: Runner::new(epoch, leased, origin),
+            leased,
             copy: None,
-            receiving,
+            receiving: origin == Origin::Moved,
             sending: None,
             successor: Epoch::new(0),
             taken: false,
@@ -120,6 +120,11 @@ impl Process {
     fn runs(&self) -> bool {
         let switches = self.sending == Some(Stage::MaySwitch);
         self.runner.is_running() && !switches && self.ended.is_none()
+    }
+
+    fn is_serving(&self) -> bool {
+        let stage = self.sending.as_ref();
+        matches!(stage, Some(Stage::Relinquished { serving: true, .. }))
     }
 
     fn found(&self, guest: GuestId) -> Found {
@@ -153,26 +158,13 @@ impl Process {
 impl World {
     /// The guest runs on the first node and is to move to the second.
     fn new(failover: FailoverPolicy, faults: Faults, broken: Broken) -> Self {
-        let size = Size {
-            nodes: 0,
-            guests: 0,
-            services: 0,
-        };
-        let mut cluster = Workload::new(size, 3);
-        let mut nodes = Vec::new();
-        for number in 1..=3 {
-            let mut report = Workload::new(size, 9).node(0);
-            report.id = NodeId::from_bytes([number; 16]);
-            report.name = format!("n{number}");
-            let node = report.id;
-            let join = NodeCommand::Join {
-                report: Box::new(report),
-                lower_baseline: false,
-            };
-            cluster.apply(Command::Node(join)).unwrap();
-            let grant = NodeCommand::GrantLease { node };
-            cluster.apply(Command::Node(grant)).unwrap();
-            nodes.push(node);
+        let mut cluster = Workload::of_nodes(0, 3);
+        let nodes = [1, 2, 3].map(|number| NodeId::from_bytes([number; 16]));
+        for (number, node) in (1..).zip(nodes) {
+            let mut report = Workload::of_nodes(0, 9).node(0);
+            (report.id, report.name) = (node, format!("n{number}"));
+            cluster.apply(commands::join(report, false)).unwrap();
+            cluster.apply(commands::grant_lease(node)).unwrap();
         }
         let mut new = cluster.guest();
         new.template.volumes.clear();
@@ -182,13 +174,7 @@ impl World {
         new.failover = failover;
         let guest = new.id;
         cluster.make(new);
-        let start = godwit_proto::cluster::GuestCommand::Start {
-            guest,
-            node: nodes[0],
-            expected: None,
-            use_reserve: false,
-        };
-        cluster.apply(Command::Guest(start)).unwrap();
+        cluster.apply(commands::start(guest, nodes[0])).unwrap();
         cluster.report(guest, ObservedState::Running).unwrap();
         let hosts = nodes.iter().map(|node| {
             let begun = Epoch::new(u64::from(*node == nodes[0]));
@@ -219,36 +205,16 @@ impl World {
             cluster,
         };
         let leased = failover != FailoverPolicy::Never;
-        world.hosts[0].processes.push(Process {
-            epoch: Epoch::new(1),
-            runner: Runner::new(Epoch::new(1), leased, Origin::Fresh),
-            leased,
-            copy: None,
-            receiving: false,
-            sending: None,
-            successor: Epoch::new(0),
-            taken: false,
-            ran: false,
-            ended: None,
-        });
+        let first = Process::new(Epoch::new(1), leased, Origin::Fresh);
+        world.hosts[0].processes.push(first);
         world.hear(0);
         world.tell(0, Epoch::new(1), RunEvent::Tick);
-        world.commit(Command::Migration(MigrationCommand::Prepare {
-            migration: MIGRATION,
-            guest,
-            target: nodes[1],
-            reason: MigrationReason::Asked,
-            terms: Terms::default(),
-            expected: None,
-        }));
+        world.commit(commands::prepare(MIGRATION, guest, nodes[1]));
         world
     }
 
     fn commit(&mut self, command: Command) {
-        let opens = matches!(
-            command,
-            Command::Migration(MigrationCommand::OpenWindow { .. })
-        );
+        let opens = command == commands::open_window(MIGRATION);
         // Outdated commands are refused.
         if let Ok(applied) = self.cluster.apply(command)
             && opens
@@ -349,11 +315,8 @@ impl World {
             let found: Vec<_> = found.collect();
             // Forget past proposals, because each may have been lost.
             agent.proposals = Proposals::default();
-            agent.set_peers(MigrationPeers::read(
-                &self.cluster.state,
-                agent.node,
-                &found,
-            ));
+            let peers = MigrationPeers::read(&self.cluster.state, agent.node, &found);
+            agent.set_peers(peers);
             let actions = agent.decide(*now, &found);
             let mut again = false;
             for action in actions {
@@ -375,16 +338,10 @@ impl World {
     fn carry_out(&mut self, host: usize, action: Action) {
         match action {
             Action::Start(launch) => {
-                self.hosts[host]
-                    .processes
-                    .push(Process::new(&launch, false));
-                self.prove(host);
+                self.launch(host, &launch);
                 self.tell(host, launch.epoch, RunEvent::Tick);
             }
-            Action::PrepareReceive { launch, .. } => {
-                self.hosts[host].processes.push(Process::new(&launch, true));
-                self.prove(host);
-            }
+            Action::PrepareReceive { launch, .. } => self.launch(host, &launch),
             Action::Stop { epoch, .. } => self.end(host, epoch, End::Stopped),
             Action::Destroy { epoch, .. } => {
                 let processes = &mut self.hosts[host].processes;
@@ -427,6 +384,12 @@ impl World {
             action => unreachable!("there is no standby: {action:?}"),
         }
         self.look();
+    }
+
+    fn launch(&mut self, host: usize, launch: &Launch) {
+        let process = Process::new(launch.epoch, launch.leased, launch.origin);
+        self.hosts[host].processes.push(process);
+        self.prove(host);
     }
 
     fn each_sending(&mut self, host: usize, next: impl Fn(&Stage) -> Option<Stage>) {
@@ -491,13 +454,8 @@ impl World {
         if migration.phase == MigrationPhase::Prepared
             && (lost(migration.source) || lost(migration.target))
         {
-            try_out(&|world| {
-                world.commit(Command::Migration(MigrationCommand::Abort {
-                    migration: MIGRATION,
-                    cause: AbortCause::NotOpened,
-                    error: error(),
-                }));
-            });
+            let abort = commands::abort(MIGRATION, AbortCause::NotOpened, error());
+            try_out(&|world| world.commit(abort.clone()));
         }
         next
     }
@@ -555,7 +513,6 @@ impl World {
         let node = self.hosts[host].id;
         let state = &self.cluster.state;
         let lease = state.lease(node).unwrap();
-        let (incarnation, reign) = (lease.incarnation, state.reign());
         match lease.state {
             // Nothing depends on the third node's lease.
             LeaseState::Held if self.faults.lapses > 0 && host < 2 => try_out(&|world| {
@@ -566,16 +523,10 @@ impl World {
                 for epoch in epochs {
                     world.tell(host, epoch, RunEvent::Tick);
                 }
-                world.commit(Command::Node(NodeCommand::LapseLease {
-                    node,
-                    incarnation,
-                    reign,
-                }));
+                world.commit(commands::lapse(state, node));
             }),
             LeaseState::Held => {}
-            LeaseState::Lapsed => {
-                try_out(&|world| world.commit(Command::Node(NodeCommand::GrantLease { node })));
-            }
+            LeaseState::Lapsed => try_out(&|world| world.commit(commands::grant_lease(node))),
         }
     }
 
@@ -615,11 +566,7 @@ impl World {
 
     fn crash(&mut self, host: usize, epoch: Epoch) {
         let process = self.process(host, epoch).unwrap();
-        let needed = matches!(
-            process.sending,
-            Some(Stage::Relinquished { serving: true, .. })
-        );
-        let (needed, successor) = (needed && process.taken, process.successor);
+        let (needed, successor) = (process.is_serving() && process.taken, process.successor);
         self.end(host, epoch, End::Failed(error()));
         for other in 0..self.hosts.len() {
             if needed {
@@ -663,24 +610,11 @@ impl World {
                 let is_newest = process.copy.map(|copy| copy == self.newest);
                 let deadline = process.runner.deadline().is_some_and(|at| at > host.now);
                 let ended = process.ended.as_ref().map(std::mem::discriminant);
-                let _ = write!(
-                    text,
-                    "{:?}",
-                    (
-                        (
-                            process.epoch,
-                            process.runs(),
-                            process.runner.is_running(),
-                            deadline
-                        ),
-                        (is_newest, process.receiving, process.taken, ended),
-                        process.sending.as_ref().map(std::mem::discriminant),
-                        matches!(
-                            process.sending,
-                            Some(Stage::Relinquished { serving: true, .. })
-                        ),
-                    )
-                );
+                let stage = process.sending.as_ref().map(std::mem::discriminant);
+                let right = (process.runs(), process.runner.is_running(), deadline);
+                let copy = (is_newest, process.receiving, process.taken, ended);
+                let all = (process.epoch, right, copy, stage, process.is_serving());
+                let _ = write!(text, "{all:?}");
             }
         }
         xxh3_64(text.as_bytes())

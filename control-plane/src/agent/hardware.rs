@@ -1,11 +1,14 @@
 //! Decides what a node does about a hardware change, from what the VM's process says that it has (`docs/spec/hot-plug.md`).
 
 use godwit_proto::cluster::{
-    ChangeStatus, Command, DesiredGuest, GuestCommand, GuestControl, HardwareReport,
-    HardwareTarget, ObservedState, Role, RunIntent, limits,
+    ChangeStatus, Command, DesiredGuest, GuestControl, HardwareReport, HardwareTarget, Role,
+    RunIntent, limits,
 };
 use godwit_proto::id::NodeId;
 use godwit_proto::process::HardwareStatus;
+
+use crate::commands;
+use crate::state::is_active;
 
 /// A change of a VM that runs on this node.
 #[derive(Clone, Copy, Debug)]
@@ -19,10 +22,7 @@ impl<'a> Change<'a> {
     /// The change of `guest`, if there is one that its node can apply or watch now.
     #[must_use]
     pub fn of(guest: &'a DesiredGuest) -> Option<Self> {
-        let is_running = matches!(
-            guest.observed,
-            ObservedState::Running | ObservedState::Paused
-        );
+        let is_running = is_active(&guest.observed);
         let target = guest.controls.target.as_ref()?;
         (is_running && guest.role == Role::Owner && guest.intent == RunIntent::Running)
             .then_some(Self { guest, target })
@@ -128,10 +128,6 @@ impl<'a> Change<'a> {
     }
 
     fn command(&self, control: GuestControl) -> Command {
-        Command::Guest(GuestCommand::Control {
-            guest: self.guest.id,
-            control: Box::new(control),
-            expected: None,
-        })
+        commands::control(self.guest.id, control)
     }
 }

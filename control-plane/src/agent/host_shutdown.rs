@@ -1,8 +1,6 @@
 //! What the agent does differently while its host is shutting down its VMs.
 
-use godwit_proto::cluster::{
-    AbortCause, Command, DesiredGuest, MigrationCommand, ObservedState, Role, RunIntent, Window,
-};
+use godwit_proto::cluster::{AbortCause, DesiredGuest, ObservedState, Role, RunIntent, Window};
 use godwit_proto::codes::{CodedError, ErrorCode};
 
 use super::decide::Look;
@@ -32,11 +30,8 @@ impl Look<'_> {
                 let is_closed = moving.window == Window::Closed;
                 if is_closed {
                     let text = "the source or target host is shutting down";
-                    self.propose(Command::Migration(MigrationCommand::Abort {
-                        migration: moving.migration,
-                        cause: AbortCause::NotOpened,
-                        error: CodedError::new(ErrorCode::NodeNotReady, text),
-                    }));
+                    let error = CodedError::new(ErrorCode::NodeNotReady, text);
+                    self.abort(moving, AbortCause::NotOpened, error);
                 }
                 is_closed
             }

@@ -20,9 +20,11 @@ use godwit_proto::cluster::{
     AbortCause, Command, DesiredGuest, DiskOwner, MigrationCommand, Move, RunIntent, Window,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::id::{GuestId, MigrationId};
 
 use super::decide::{Look, gone, process_gone};
 use super::{Action, Doing, End, Found, Sending, Stage};
+use crate::commands;
 use crate::ownership::Origin;
 use crate::state::truncate_error;
 
@@ -76,7 +78,7 @@ impl Look<'_> {
         }
         if desired.intent == RunIntent::Stopped {
             match stage {
-                Some(_) => self.cancel(desired, moving),
+                Some(_) => self.cancel(desired.id, moving.migration),
                 // A restarted daemon has not heard yet whether the process has handed the VM over.
                 None if process.doing == Doing::Starting => {}
                 None => {
@@ -119,10 +121,7 @@ impl Look<'_> {
     fn open(&mut self, desired: &DesiredGuest, moving: &Move) {
         let (migration, guest) = (moving.migration, desired.id);
         match moving.window {
-            Window::Closed => {
-                let open = MigrationCommand::OpenWindow { migration };
-                self.propose(Command::Migration(open));
-            }
+            Window::Closed => self.propose(commands::open_window(migration)),
             Window::Open if self.agent.informed.contains(&migration) => {
                 self.actions.push(Action::AllowSwitch { migration, guest });
             }
@@ -143,18 +142,12 @@ impl Look<'_> {
             && Some(sending.migration) != wanted
             && !sending.is_over()
         {
-            self.actions.push(Action::CancelSend {
-                migration: sending.migration,
-                guest: desired.id,
-            });
+            self.cancel(desired.id, sending.migration);
         }
     }
 
-    fn cancel(&mut self, desired: &DesiredGuest, moving: &Move) {
-        self.actions.push(Action::CancelSend {
-            migration: moving.migration,
-            guest: desired.id,
-        });
+    pub(super) fn cancel(&mut self, guest: GuestId, migration: MigrationId) {
+        self.actions.push(Action::CancelSend { migration, guest });
     }
 
     pub(super) fn source_missing(&mut self, desired: &DesiredGuest, moving: &Move) {
@@ -273,12 +266,9 @@ impl Look<'_> {
         }
     }
 
-    fn abort(&mut self, moving: &Move, cause: AbortCause, error: CodedError) {
-        self.propose(Command::Migration(MigrationCommand::Abort {
-            migration: moving.migration,
-            cause,
-            error: truncate_error(error),
-        }));
+    pub(super) fn abort(&mut self, moving: &Move, cause: AbortCause, error: CodedError) {
+        let error = truncate_error(error);
+        self.propose(commands::abort(moving.migration, cause, error));
     }
 }
 

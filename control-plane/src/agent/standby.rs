@@ -18,8 +18,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use godwit_proto::cluster::{
-    Command, DesiredGuest, GuestCommand, GuestControl, ObservedState, Role, Standby, StandbyChange,
-    StandbyCommand,
+    DesiredGuest, GuestControl, ObservedState, Role, Standby, StandbyChange, StandbyCommand,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{Epoch, GuestId};
@@ -28,6 +27,7 @@ use godwit_proto::process::{StandbyPhase, StandbyRequest};
 
 use super::decide::{Look, process_gone};
 use super::{Action, Agent, Doing, End, Found, Sending};
+use crate::commands;
 use crate::ownership::Origin;
 use crate::ownership::arbitration::Arbitration;
 use crate::ownership::standby::is_switching_over;
@@ -335,11 +335,7 @@ impl Look<'_> {
             node: self.agent.node,
             change,
         };
-        let command = Command::Guest(GuestCommand::Control {
-            guest: desired.id,
-            control: Box::new(GuestControl::Standby(Box::new(command))),
-            expected: None,
-        });
+        let command = commands::control(desired.id, GuestControl::Standby(Box::new(command)));
         if !is_urgent {
             self.propose(command);
         } else if self

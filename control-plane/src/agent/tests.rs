@@ -14,6 +14,7 @@ use godwit_proto::id::{Epoch, Generation, GuestId, Incarnation, MigrationId, Nod
 use super::{Action, Agent, Doing, End, Found, LearnError, Sending, Stage};
 use crate::lease::ClockBound;
 use crate::ownership::Origin;
+use crate::state::tests::commands;
 
 mod standby;
 
@@ -28,6 +29,11 @@ const fn s(seconds: u64) -> Duration {
 
 fn agent(ledger: &Ledger) -> Agent {
     Agent::new(NODE, ClockBound::DEFAULT, ledger)
+}
+
+/// An agent without pledges.
+fn fresh() -> Agent {
+    agent(&Ledger::default())
 }
 
 /// The ledger of a node that has begun the guest under this epoch.
@@ -103,6 +109,11 @@ fn state(revision: u64, guests: Vec<DesiredGuest>) -> DesiredState {
     }
 }
 
+/// The desired state of the node that owns the guest under this epoch.
+fn owning(revision: u64, epoch: u64) -> DesiredState {
+    state(revision, vec![guest(epoch, Role::Owner)])
+}
+
 fn found(epoch: u64, doing: Doing) -> Found {
     Found {
         guest: GUEST,
@@ -172,6 +183,15 @@ fn reported(actions: &[Action]) -> Option<ObservedState> {
     })
 }
 
+fn reports_failure(actions: &[Action]) -> bool {
+    matches!(reported(actions), Some(ObservedState::Failed(_)))
+}
+
+fn destroy(epoch: u64) -> Action {
+    let (guest, epoch) = (GUEST, Epoch::new(epoch));
+    Action::Destroy { guest, epoch }
+}
+
 fn aborted(actions: &[Action]) -> Option<AbortCause> {
     actions.iter().find_map(|action| match action {
         Action::Propose(Command::Migration(MigrationCommand::Abort { cause, .. })) => Some(*cause),
@@ -181,8 +201,8 @@ fn aborted(actions: &[Action]) -> Option<AbortCause> {
 
 #[test]
 fn a_guest_is_pledged_then_started_once() {
-    let mut agent = agent(&Ledger::default());
-    agent.learn(&state(5, vec![guest(2, Role::Owner)])).unwrap();
+    let mut agent = fresh();
+    agent.learn(&owning(5, 2)).unwrap();
     let first = agent.decide(s(0), &[]);
     let [Action::Record(ledger)] = first.as_slice() else {
         panic!("{first:?}");
@@ -199,13 +219,13 @@ fn a_guest_is_pledged_then_started_once() {
     assert_eq!(agent.decide(s(0), &[found(2, Doing::Starting)]), []);
     // The guest's process dies.
     let third = agent.decide(s(1), &[]);
-    assert!(matches!(reported(&third), Some(ObservedState::Failed(_))));
+    assert!(reports_failure(&third));
 }
 
 #[test]
 fn a_daemon_that_died_between_the_pledge_and_the_start_does_not_start_the_guest() {
-    let mut first = agent(&Ledger::default());
-    let desired = state(5, vec![guest(2, Role::Owner)]);
+    let mut first = fresh();
+    let desired = owning(5, 2);
     first.learn(&desired).unwrap();
     let actions = first.decide(s(0), &[]);
     let [Action::Record(ledger)] = actions.as_slice() else {
@@ -213,16 +233,16 @@ fn a_daemon_that_died_between_the_pledge_and_the_start_does_not_start_the_guest(
     };
     let mut second = agent(ledger);
     let actions = decide(&mut second, &desired, &[]);
-    assert!(matches!(reported(&actions), Some(ObservedState::Failed(_))));
+    assert!(reports_failure(&actions));
     // Under a fresh epoch it starts the guest.
-    let actions = decide(&mut second, &state(6, vec![guest(3, Role::Owner)]), &[]);
+    let actions = decide(&mut second, &owning(6, 3), &[]);
     assert!(matches!(actions.as_slice(), [Action::Start(_)]));
 }
 
 #[test]
 fn an_older_desired_state_is_not_obeyed_even_by_a_daemon_that_was_started_anew() {
-    let mut first = agent(&Ledger::default());
-    decide(&mut first, &state(5, vec![guest(2, Role::Owner)]), &[]);
+    let mut first = fresh();
+    decide(&mut first, &owning(5, 2), &[]);
     let older = state(4, Vec::new());
     let refused = first.learn(&older);
     assert!(matches!(refused, Err(LearnError::Older { .. })));
@@ -237,15 +257,13 @@ fn an_older_desired_state_is_not_obeyed_even_by_a_daemon_that_was_started_anew()
         node: PEER,
         ..state(9, Vec::new())
     };
-    assert!(matches!(
-        second.learn(&other),
-        Err(LearnError::OtherNode { .. })
-    ));
+    let refused = second.learn(&other);
+    assert_eq!(refused, Err(LearnError::OtherNode { node: PEER }));
 }
 
 #[test]
 fn a_process_that_is_found_with_the_right_epoch_is_left_alone_and_reported_once() {
-    let mut agent = agent(&Ledger::default());
+    let mut agent = fresh();
     let mut desired = guest(2, Role::Owner);
     let running = [found(2, Doing::Running)];
     let actions = decide(&mut agent, &state(5, vec![desired.clone()]), &running);
@@ -259,30 +277,20 @@ fn a_process_that_is_found_with_the_right_epoch_is_left_alone_and_reported_once(
 
 #[test]
 fn a_copy_whose_epoch_has_passed_is_destroyed_before_the_guest_is_started_anew() {
-    let mut agent = agent(&Ledger::default());
-    let desired = state(5, vec![guest(4, Role::Owner)]);
+    let mut agent = fresh();
+    let desired = owning(5, 4);
     let stale = [found(2, Doing::Paused)];
-    let destroy = Action::Destroy {
-        guest: GUEST,
-        epoch: Epoch::new(2),
-    };
-    assert_eq!(decide(&mut agent, &desired, &stale), [destroy]);
-    assert!(matches!(
-        again(&mut agent, &[]).as_slice(),
-        [Action::Start(_)]
-    ));
+    assert_eq!(decide(&mut agent, &desired, &stale), [destroy(2)]);
+    assert!(matches!(again(&mut agent, &[])[..], [Action::Start(_)]));
     // A guest that belongs to another node is destroyed as well.
     let stale = [found(4, Doing::Running)];
-    let destroy = Action::Destroy {
-        guest: GUEST,
-        epoch: Epoch::new(4),
-    };
-    assert_eq!(decide(&mut agent, &state(6, Vec::new()), &stale), [destroy]);
+    let actions = decide(&mut agent, &state(6, Vec::new()), &stale);
+    assert_eq!(actions, [destroy(4)]);
 }
 
 #[test]
 fn a_copy_that_was_given_up_is_kept_while_its_pages_are_needed() {
-    let mut agent = agent(&Ledger::default());
+    let mut agent = fresh();
     let serving = [sending(2, relinquished(true))];
     assert_eq!(decide(&mut agent, &state(5, Vec::new()), &serving), []);
     let done = [sending(2, relinquished(false))];
@@ -294,25 +302,25 @@ fn a_guest_that_is_to_stop_is_stopped_and_one_that_never_began_is_not_begun() {
     let mut stopped = guest(2, Role::Owner);
     stopped.intent = RunIntent::Stopped;
     let desired = state(5, vec![stopped]);
-    let mut running = agent(&Ledger::default());
+    let mut running = fresh();
     let actions = decide(&mut running, &desired, &[found(2, Doing::Running)]);
     assert!(matches!(actions.as_slice(), [Action::Stop { .. }]));
     let ended = [found(2, Doing::Ended(End::Stopped))];
     let actions = again(&mut running, &ended);
     assert_eq!(reported(&actions), Some(ObservedState::Stopped));
 
-    let mut fresh = agent(&Ledger::default());
-    let actions = decide(&mut fresh, &desired, &[]);
+    let mut idle = fresh();
+    let actions = decide(&mut idle, &desired, &[]);
     assert_eq!(reported(&actions), Some(ObservedState::Stopped));
     // An older desired state with the same epoch does not make it start the guest after all.
-    let actions = decide(&mut fresh, &state(5, vec![guest(2, Role::Owner)]), &[]);
-    assert!(matches!(reported(&actions), Some(ObservedState::Failed(_))));
+    let actions = decide(&mut idle, &owning(5, 2), &[]);
+    assert!(reports_failure(&actions));
 }
 
 #[test]
 fn during_a_host_shutdown_nothing_starts_or_migrates_and_only_ha_vms_are_released() {
     let during = |vm: DesiredGuest, found: &[Found]| {
-        let mut agent = agent(&Ledger::default());
+        let mut agent = fresh();
         agent.set_shutting_down(true);
         decide(&mut agent, &state(5, vec![vm]), found)
     };
@@ -328,17 +336,12 @@ fn during_a_host_shutdown_nothing_starts_or_migrates_and_only_ha_vms_are_release
 
     let source = guest(2, Role::Source(moving(Window::Closed, Some("token"))));
     let actions = during(source, &[sending(2, Stage::WantsWindow)]);
-    assert!(matches!(
-        actions.as_slice(),
-        [Action::Propose(Command::Migration(
-            MigrationCommand::Abort { .. }
-        ))]
-    ));
+    assert!(actions.len() == 1 && aborted(&actions).is_some());
 }
 
 #[test]
 fn a_policy_is_real_when_the_process_has_it() {
-    let mut agent = agent(&Ledger::default());
+    let mut agent = fresh();
     let mut desired = guest(2, Role::Owner);
     desired.generation = Generation::new(4);
     desired.observed = ObservedState::Running;
@@ -375,10 +378,10 @@ fn renewed(incarnation: u64) -> HeartbeatAnswer {
 
 #[test]
 fn a_proof_is_for_what_was_this_nodes_under_the_lease_that_it_holds() {
-    let mut agent = agent(&Ledger::default());
+    let mut agent = fresh();
     agent.answered(s(10), &renewed(1)).unwrap();
     assert_eq!(agent.proofs().count(), 0, "nothing is known to be its own");
-    agent.learn(&state(5, vec![guest(2, Role::Owner)])).unwrap();
+    agent.learn(&owning(5, 2)).unwrap();
     let proof = agent.proofs().next().unwrap();
     assert_eq!((proof.guest, proof.epoch), (GUEST, Epoch::new(2)));
     assert!(proof.until > s(19) && proof.until < s(20));
@@ -386,20 +389,15 @@ fn a_proof_is_for_what_was_this_nodes_under_the_lease_that_it_holds() {
     // one.
     agent.answered(s(30), &renewed(2)).unwrap();
     assert_eq!(agent.proofs().count(), 0);
-    let mut next = state(9, vec![guest(2, Role::Owner)]);
+    let mut next = owning(9, 2);
     next.incarnation = Some(Incarnation::new(2));
     agent.learn(&next).unwrap();
-    assert!(
-        agent
-            .proofs()
-            .next()
-            .is_some_and(|proof| proof.until > s(39))
-    );
+    assert!(agent.proofs().next().unwrap().until > s(39));
 }
 
 #[test]
 fn a_target_has_a_proof_from_the_opening_of_the_window_on() {
-    let mut agent = agent(&Ledger::default());
+    let mut agent = fresh();
     agent.answered(s(10), &renewed(1)).unwrap();
     for (revision, window, proofs) in [(5, Window::Closed, 0), (6, Window::Open, 1)] {
         let target = guest(9, Role::Target(moving(window, None)));
@@ -410,7 +408,7 @@ fn a_target_has_a_proof_from_the_opening_of_the_window_on() {
 
 #[test]
 fn a_source_sends_when_the_target_is_ready_and_switches_when_the_target_knows_that_it_may() {
-    let mut agent = agent(&Ledger::default());
+    let mut agent = fresh();
     let source = |revision, window, token| {
         let mut source = guest(2, Role::Source(moving(window, token)));
         source.observed = ObservedState::Running;
@@ -425,10 +423,7 @@ fn a_source_sends_when_the_target_is_ready_and_switches_when_the_target_knows_th
     assert_eq!(again(&mut agent, &[sending(2, Stage::Copying)]), []);
     let wants = [sending(2, Stage::WantsWindow)];
     let actions = again(&mut agent, &wants);
-    let open = MigrationCommand::OpenWindow {
-        migration: MIGRATION,
-    };
-    assert_eq!(actions, [Action::Propose(Command::Migration(open))]);
+    assert_eq!(actions, [Action::Propose(commands::open_window(MIGRATION))]);
     let opened = source(7, Window::Open, Some("t"));
     assert_eq!(decide(&mut agent, &opened, &wants), []);
     let informed = HeartbeatAnswer {
@@ -451,15 +446,12 @@ fn a_source_says_what_became_of_its_guest() {
     let begun = begun(2);
     let kept = Some(AbortCause::SourceKept);
     let gone = Some(AbortCause::SourceGone);
+    let closed = Some(AbortCause::NotOpened);
     let ended = found(2, Doing::Ended(End::Stopped));
     for (window, process, cause) in [
         (Window::Closed, Some(sending(2, Stage::Kept(error()))), kept),
         (Window::Open, Some(sending(2, Stage::Kept(error()))), kept),
-        (
-            Window::Closed,
-            Some(ended.clone()),
-            Some(AbortCause::NotOpened),
-        ),
+        (Window::Closed, Some(ended.clone()), closed),
         (Window::Open, Some(ended), gone),
         (Window::Open, Some(sending(2, lost)), gone),
         (Window::Open, Some(sending(2, away)), None),
@@ -484,29 +476,16 @@ fn a_target_says_what_became_of_the_guest() {
     let never = || found(9, Doing::Ended(End::NeverRan(error())));
     let failed = || found(9, Doing::Ended(End::Failed(error())));
     let closed = Some(AbortCause::NotOpened);
+    let gone = Some(AbortCause::TargetGone);
+    let never_ran = Some(AbortCause::TargetNeverRan);
     for (window, ledger, process, cause) in [
         (Window::Closed, &begun, Some(never()), closed),
         (Window::Closed, &begun, Some(failed()), closed),
         (Window::Closed, &begun, None, closed),
-        (Window::Open, &begun, None, Some(AbortCause::TargetGone)),
-        (
-            Window::Open,
-            &begun,
-            Some(failed()),
-            Some(AbortCause::TargetGone),
-        ),
-        (
-            Window::Open,
-            &begun,
-            Some(never()),
-            Some(AbortCause::TargetNeverRan),
-        ),
-        (
-            Window::Open,
-            &nothing,
-            None,
-            Some(AbortCause::TargetNeverRan),
-        ),
+        (Window::Open, &begun, None, gone),
+        (Window::Open, &begun, Some(failed()), gone),
+        (Window::Open, &begun, Some(never()), never_ran),
+        (Window::Open, &nothing, None, never_ran),
     ] {
         let mut agent = agent(ledger);
         let target = guest(9, Role::Target(moving(window, None)));
@@ -518,19 +497,14 @@ fn a_target_says_what_became_of_the_guest() {
         let mut agent = agent(&begun);
         let target = guest(9, Role::Target(moving(Window::Open, None)));
         let actions = decide(&mut agent, &state(5, vec![target]), &[found(9, doing)]);
-        let complete = |action: &Action| {
-            matches!(
-                action,
-                Action::Propose(Command::Migration(MigrationCommand::Complete { .. }))
-            )
-        };
-        assert!(actions.iter().any(complete), "it was handed over");
+        let complete = Action::Propose(commands::complete(MIGRATION, Epoch::new(9)));
+        assert!(actions.contains(&complete), "it was handed over");
     }
 }
 
 #[test]
 fn a_target_prepares_once_and_tells_how_to_reach_it() {
-    let mut agent = agent(&Ledger::default());
+    let mut agent = fresh();
     let target = |revision, token| {
         let role = Role::Target(moving(Window::Closed, token));
         state(revision, vec![guest(9, role)])
@@ -546,53 +520,41 @@ fn a_target_prepares_once_and_tells_how_to_reach_it() {
         [found(9, Doing::Receiving { migration, token })]
     };
     assert_eq!(again(&mut agent, &receiving(None)), []);
-    let mut restarted = self::agent(&Ledger::default());
+    let mut restarted = fresh();
     let actions = decide(&mut restarted, &target(5, None), &receiving(None));
-    assert!(
-        format!("{actions:?}").contains("NotOpened"),
-        "the token is lost"
-    );
+    let cause = aborted(&actions);
+    assert_eq!(cause, Some(AbortCause::NotOpened), "the token is lost");
     let actions = again(&mut agent, &receiving(Some("t")));
-    let ready = |action: &Action| {
-        matches!(
-            action,
-            Action::Propose(Command::Migration(MigrationCommand::TargetReady { .. }))
-        )
-    };
-    assert!(actions.iter().all(ready) && actions.len() == 1);
+    let (migration, token) = (MIGRATION, "t".into());
+    let ready = MigrationCommand::TargetReady { migration, token };
+    assert_eq!(actions, [Action::Propose(Command::Migration(ready))]);
     let known = target(6, Some("t"));
     assert_eq!(decide(&mut agent, &known, &receiving(Some("t"))), []);
     // The source is gone, so the guest will not arrive any more.
-    let alone = state(7, vec![guest(9, Role::Owner)]);
+    let alone = owning(7, 9);
     let actions = decide(&mut agent, &alone, &receiving(Some("t")));
     assert!(matches!(actions.as_slice(), [Action::Destroy { .. }]));
     let actions = again(&mut agent, &[]);
-    assert!(matches!(reported(&actions), Some(ObservedState::Failed(_))));
+    assert!(reports_failure(&actions));
 }
 
 #[test]
 fn a_source_that_may_have_switched_is_not_destroyed_before_it_is_known() {
-    let destroys = |actions: &[Action]| {
-        let mut destroys = actions.iter();
-        destroys.any(|action| matches!(action, Action::Destroy { .. }))
-    };
-    let mut in_post_copy = state(5, vec![guest(4, Role::Owner)]);
+    let mut in_post_copy = owning(5, 4);
     in_post_copy.guests[0].lease_pool = Some("/shared".into());
     for desired in [state(5, Vec::new()), in_post_copy] {
-        let mut agent = agent(&Ledger::default());
+        let mut agent = fresh();
         decide(&mut agent, &desired, &[sending(2, Stage::MaySwitch)]);
         for stage in [Stage::WantsWindow, Stage::MaySwitch] {
             let actions = again(&mut agent, &[sending(2, stage)]);
             assert!(matches!(actions.as_slice(), [Action::CancelSend { .. }]));
         }
-        assert!(!destroys(&again(
-            &mut agent,
-            &[sending(2, relinquished(true))]
-        )));
+        let actions = again(&mut agent, &[sending(2, relinquished(true))]);
+        assert!(!actions.contains(&destroy(2)));
         // A process that is known to have kept its guest, or whose memory is not needed, is
         // destroyed.
         for stage in [Stage::Copying, Stage::Kept(error()), relinquished(false)] {
-            assert!(destroys(&again(&mut agent, &[sending(2, stage)])));
+            assert!(again(&mut agent, &[sending(2, stage)]).contains(&destroy(2)));
         }
     }
 }
@@ -604,52 +566,41 @@ fn only_the_copy_that_never_ran_elsewhere_is_revived() {
         revives: revives.map(Epoch::new),
         ..guest(5, Role::Owner)
     };
-    let mut first = agent(&Ledger::default());
+    let mut first = fresh();
     let desired = state(5, vec![revived(Some(2))]);
     let actions = decide(&mut first, &desired, &given_up(false));
     assert!(matches!(actions.as_slice(), [Action::Revive { .. }]));
     assert_eq!(again(&mut first, &given_up(true)), actions);
-    assert!(
-        matches!(
-            reported(&again(&mut first, &[])),
-            Some(ObservedState::Failed(_))
-        ),
-        "it died on the way"
-    );
+    let actions = again(&mut first, &[]);
+    assert!(reports_failure(&actions), "it died on the way");
     // No target needs the memory of a VM that boots again.
     for (revives, serving) in [(None, false), (Some(1), false), (None, true)] {
-        let mut agent = agent(&Ledger::default());
+        let mut agent = fresh();
         let desired = state(5, vec![revived(revives)]);
         let actions = decide(&mut agent, &desired, &given_up(serving));
         assert!(matches!(actions.as_slice(), [Action::Destroy { .. }]));
     }
-    let mut without = agent(&Ledger::default());
+    let mut without = fresh();
     let actions = decide(&mut without, &desired, &[]);
-    assert!(
-        matches!(actions.as_slice(), [Action::Start(_)]),
-        "from its disks"
-    );
+    assert!(matches!(actions[..], [Action::Start(_)]), "from its disks");
 }
 
 #[test]
 fn what_was_handed_over_and_lost_there_is_reported() {
-    let mut agent = agent(&Ledger::default());
+    let mut agent = fresh();
     let stage = relinquished(true);
-    let desired = state(5, vec![guest(2, Role::Owner)]);
+    let desired = owning(5, 2);
     let actions = decide(&mut agent, &desired, &[sending(2, stage)]);
-    assert!(matches!(reported(&actions), Some(ObservedState::Failed(_))));
+    assert!(reports_failure(&actions));
 }
 
 #[test]
 fn a_migration_that_is_over_is_cancelled_at_the_source() {
-    let mut agent = agent(&Ledger::default());
+    let mut agent = fresh();
     let mut desired = guest(2, Role::Owner);
     desired.observed = ObservedState::Running;
-    let actions = decide(
-        &mut agent,
-        &state(5, vec![desired]),
-        &[sending(2, Stage::Copying)],
-    );
+    let copying = [sending(2, Stage::Copying)];
+    let actions = decide(&mut agent, &state(5, vec![desired]), &copying);
     assert!(matches!(actions.as_slice(), [Action::CancelSend { .. }]));
     let kept = [sending(2, Stage::Kept(error()))];
     assert_eq!(again(&mut agent, &kept), []);
@@ -657,7 +608,7 @@ fn a_migration_that_is_over_is_cancelled_at_the_source() {
 
 #[test]
 fn an_adopted_process_is_spared_until_it_responds_if_a_vm_may_need_its_memory() {
-    let mut agent = agent(&Ledger::default());
+    let mut agent = fresh();
     let mut desired = state(5, Vec::new());
     desired.serves.push(MIGRATION);
     let mut unread = [found(2, Doing::Starting)];
@@ -672,7 +623,7 @@ fn an_adopted_process_is_spared_until_it_responds_if_a_vm_may_need_its_memory() 
 
 #[test]
 fn without_a_desired_state_nothing_is_done() {
-    let mut agent = agent(&Ledger::default());
+    let mut agent = fresh();
     let processes = [found(2, Doing::Running), sending(3, Stage::WantsWindow)];
     assert_eq!(agent.decide(s(1), &processes), []);
     assert_eq!(agent.heartbeat(1).seen, Revision::new(0));

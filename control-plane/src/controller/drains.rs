@@ -12,8 +12,8 @@ use godwit_proto::id::{Epoch, GuestId, MigrationId, NodeId, OperationId, Revisio
 use godwit_proto::migrate::Terms;
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::Controller;
 use super::in_flight::Subject;
+use super::{Controller, Tick};
 use crate::plan::{self, Plan, Step};
 use crate::scheduler::{Space, has_local_volumes};
 use crate::state::{State, truncate_error};
@@ -34,8 +34,8 @@ struct Failures<'a> {
     last: (Revision, &'a CodedError),
 }
 
-/// A drain, the way out or home, and a guest.
-type Attempt = (OperationId, DrainWay, GuestId);
+/// The failures by drain, way (out or home) and guest.
+type Attempts<'a> = BTreeMap<(OperationId, DrainWay, GuestId), Failures<'a>>;
 
 /// Whether a drain, a restore, a rebalance or an evacuation has yet to migrate a VM with local volumes, and so needs [`Controller::set_space`].
 #[must_use]
@@ -83,7 +83,8 @@ impl Controller {
         }
     }
 
-    pub(super) fn drain(&mut self, now: Duration, state: &State, commands: &mut Vec<Command>) {
+    pub(super) fn drain(&mut self, tick: &mut Tick<'_>) {
+        let state = tick.state;
         self.tell_at = None;
         let running = |operation: &&Operation| operation.state == OperationState::Running;
         let drains: Vec<&Operation> = state.operations().filter(running).collect();
@@ -98,23 +99,17 @@ impl Controller {
         if !drains.is_empty() || !returning.is_empty() {
             let failures = failures(state);
             for drain in drains {
-                self.drain_round(now, state, drain, &failures, commands);
+                self.drain_round(tick, drain, &failures);
             }
             for (_, plan) in returning {
-                self.return_round(now, state, plan, &failures, commands);
+                self.return_round(tick, plan, &failures);
             }
         }
         self.moves.forget_others();
     }
 
-    fn drain_round(
-        &mut self,
-        now: Duration,
-        state: &State,
-        drain: &Operation,
-        failures: &BTreeMap<Attempt, Failures<'_>>,
-        commands: &mut Vec<Command>,
-    ) {
+    fn drain_round(&mut self, tick: &mut Tick<'_>, drain: &Operation, failures: &Attempts<'_>) {
+        let (now, state) = (tick.now, tick.state);
         let OperationKind::Drain { node } = drain.kind;
         let stopped = state.stopped_to_drain(node);
         let remaining = || state.guests_on(node).chain(stopped.iter().copied());
@@ -149,9 +144,9 @@ impl Controller {
         let unmeasured = Space::default();
         let space = self.space.as_ref().unwrap_or(&unmeasured);
         let round = plan::drain_round(state, space, node, planned, &later);
-        self.park_blocked(now, state, drain, (&round.plan.blocked, given_up), commands);
+        self.park_blocked(tick, drain, (&round.plan.blocked, given_up));
         let terms = planned.map_or_else(Terms::default, |plan| plan.terms.clone());
-        self.start_moves(now, state, drain.id, &round.plan, &terms, commands);
+        self.start_moves(tick, drain.id, &round.plan, &terms);
         let mut blockers = round.plan.blocked;
         blockers.extend(failed);
         if round.plan.waiting > 0 {
@@ -178,47 +173,36 @@ impl Controller {
                 plan: Some(Box::new(plan)),
                 volumes: drain.volume_blockers.clone(),
             };
-            let change = Command::Cluster(report);
-            let subject = Subject::Operation(drain.id);
-            self.propose(subject, change, now, state, commands);
+            self.propose(tick, Subject::Operation(drain.id), Command::Cluster(report));
             return;
         }
-        self.tell_blockers(now, state, drain, blockers, commands);
+        self.tell_blockers(tick, drain, blockers);
     }
 
-    fn return_round(
-        &mut self,
-        now: Duration,
-        state: &State,
-        plan: &DrainPlan,
-        failures: &BTreeMap<Attempt, Failures<'_>>,
-        commands: &mut Vec<Command>,
-    ) {
+    fn return_round(&mut self, tick: &mut Tick<'_>, plan: &DrainPlan, failures: &Attempts<'_>) {
+        let (now, state) = (tick.now, tick.state);
         let unmeasured = Space::default();
         let space = self.space.as_ref().unwrap_or(&unmeasured);
+        let may_copy = self.space.is_some() && self.volume_blocker.is_none();
+        let is_local = |guest| has_local_volumes(state, guest);
         let round = plan::return_home(state, space, plan, |guest| {
-            if (self.space.is_none() || self.volume_blocker.is_some())
-                && state
-                    .guest(guest)
-                    .is_some_and(|guest| has_local_volumes(state, guest))
-            {
+            if !may_copy && state.guest(guest).is_some_and(is_local) {
                 return false;
             }
             let failed = failures.get(&(plan.operation, DrainWay::Home, guest));
             failed.is_none_or(|failed| self.moves.is_due(guest, failed.count, now))
         });
-        self.start_moves(now, state, plan.operation, &round, &plan.terms, commands);
+        self.start_moves(tick, plan.operation, &round, &plan.terms);
     }
 
     fn start_moves(
         &mut self,
-        now: Duration,
-        state: &State,
+        tick: &mut Tick<'_>,
         drain: OperationId,
         round: &Plan,
         terms: &Terms,
-        commands: &mut Vec<Command>,
     ) {
+        let state = tick.state;
         for step in &round.steps {
             let Some(epoch) = state.guest(step.guest).map(|guest| guest.ownership.highest) else {
                 continue;
@@ -228,18 +212,12 @@ impl Controller {
             let prepare = step.to_migration(migration, reason, terms.clone());
             let prepare = state.with_own_volumes(step.guest, prepare);
             let subject = Subject::Guest(step.guest);
-            self.propose(subject, Command::Migration(prepare), now, state, commands);
+            self.propose(tick, subject, Command::Migration(prepare));
         }
     }
 
-    fn tell_blockers(
-        &mut self,
-        now: Duration,
-        state: &State,
-        drain: &Operation,
-        blockers: Vec<Blocker>,
-        commands: &mut Vec<Command>,
-    ) {
+    fn tell_blockers(&mut self, tick: &mut Tick<'_>, drain: &Operation, blockers: Vec<Blocker>) {
+        let (now, state) = (tick.now, tick.state);
         let volumes = self.repairs.blockers(state, drain);
         if blockers == drain.blockers && volumes == drain.volume_blockers {
             return;
@@ -258,13 +236,12 @@ impl Controller {
             plan: None,
             volumes,
         });
-        let subject = Subject::Operation(drain.id);
-        self.propose(subject, report, now, state, commands);
+        self.propose(tick, Subject::Operation(drain.id), report);
     }
 }
 
 /// The failed migrations of each guest in each drain, as far as the state remembers them.
-fn failures(state: &State) -> BTreeMap<Attempt, Failures<'_>> {
+fn failures(state: &State) -> Attempts<'_> {
     let mut failures = BTreeMap::new();
     for migration in state.migrations() {
         let (MigrationReason::Drain(id), MigrationPhase::Aborted { error, .. }) =

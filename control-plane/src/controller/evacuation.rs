@@ -7,9 +7,9 @@ use godwit_proto::cluster::{Command, Fault, Guest, Owner, PoolKind};
 use godwit_proto::id::{Epoch, GuestId, NodeId, OperationId};
 use godwit_proto::migrate::Terms;
 
-use super::Controller;
 use super::drains::migration_id;
 use super::in_flight::Subject;
+use super::{Controller, Tick};
 use crate::scheduler::{Space, has_local_volumes};
 use crate::state::{State, VmAction};
 use crate::{health, plan};
@@ -88,7 +88,8 @@ impl Evacuations {
 }
 
 impl Controller {
-    pub(super) fn evacuate(&mut self, now: Duration, state: &State, commands: &mut Vec<Command>) {
+    pub(super) fn evacuate(&mut self, tick: &mut Tick<'_>) {
+        let (now, state) = (tick.now, tick.state);
         let misplaced = plan::misplaced(state);
         let memory = &mut self.evacuations;
         memory.record_faults(now, state);
@@ -160,7 +161,7 @@ impl Controller {
             );
             let prepare = step.to_migration(id, misplaced[&guest.id].clone(), terms.clone());
             let command = Command::Migration(state.with_own_volumes(guest.id, prepare));
-            self.propose(Subject::Guest(guest.id), command, now, state, commands);
+            self.propose(tick, Subject::Guest(guest.id), command);
         }
     }
 }
@@ -181,12 +182,8 @@ fn settle_time(state: &State, guest: &Guest) -> Duration {
         _ => SETTLE_TIME,
     });
     // All nodes may be about to report the pool, and those of RBD take longest.
-    let is_rbd = guest.template.volumes.iter().any(|disk| {
-        let pool = state
-            .volume(disk.volume)
-            .and_then(|volume| state.pool(volume.pool));
-        pool.is_some_and(|pool| pool.rbd.is_some())
-    });
+    let mut volumes = state.volumes_of(&guest.template);
+    let is_rbd = volumes.any(|one| state.pool(one.pool).is_some_and(|pool| pool.rbd.is_some()));
     let times = times.map(|time| {
         if is_rbd && time == SHARED_SETTLE_TIME {
             RBD_SETTLE_TIME

@@ -10,8 +10,8 @@ use std::time::Duration;
 use godwit_proto::cluster::{Command, FailoverPolicy, Guest, GuestCommand, LeaseProfile};
 use godwit_proto::id::{Epoch, GuestId, NodeId};
 
-use super::Controller;
 use super::in_flight::Subject;
+use super::{Controller, Tick};
 use crate::plan;
 use crate::state::State;
 
@@ -54,7 +54,8 @@ impl Controller {
         }
     }
 
-    pub(super) fn fail_over(&mut self, now: Duration, state: &State, commands: &mut Vec<Command>) {
+    pub(super) fn fail_over(&mut self, tick: &mut Tick<'_>) {
+        let (now, state) = (tick.now, tick.state);
         self.failover_at = None;
         let mut lost = state.nodes().filter(|node| !state.holds_lease(node.id));
         if !lost.any(|node| state.guests_on(node.id).next().is_some()) {
@@ -78,11 +79,11 @@ impl Controller {
         for step in plan.steps {
             let command = Command::Guest(step.to_fail_over());
             self.boots.started(now, state, step);
-            self.propose(Subject::Guest(step.guest), command, now, state, commands);
+            self.propose(tick, Subject::Guest(step.guest), command);
         }
         for guest in released {
             let command = Command::Guest(GuestCommand::Release { guest });
-            self.propose(Subject::Guest(guest), command, now, state, commands);
+            self.propose(tick, Subject::Guest(guest), command);
         }
     }
 

@@ -8,8 +8,8 @@ use godwit_proto::cluster::{
 };
 use godwit_proto::id::{NodeId, Revision};
 
-use super::Controller;
 use super::in_flight::Subject;
+use super::{Controller, Tick};
 use crate::state::State;
 
 /// How often the remaining time is committed. A leader change prolongs the pause by up to this.
@@ -91,12 +91,8 @@ impl Controller {
     }
 
     /// Reports silent nodes, and the progress of the pause.
-    pub(super) fn run_ha_pause(
-        &mut self,
-        now: Duration,
-        state: &State,
-        commands: &mut Vec<Command>,
-    ) {
+    pub(super) fn run_ha_pause(&mut self, tick: &mut Tick<'_>) {
+        let (now, state) = (tick.now, tick.state);
         self.follow_ha_pause(state);
         let overdue = self
             .table
@@ -109,7 +105,7 @@ impl Controller {
                 || !self.heard.contains_key(&node.id) && state.is_silent(node.id);
             if is_silent != node.conditions.iter().any(|one| one.fault == Fault::Silent) {
                 let command = self.leader_report(LeaderReport::Silent(node.id, is_silent));
-                self.propose(Subject::Node(node.id), command, now, state, commands);
+                self.propose(tick, Subject::Node(node.id), command);
             }
         }
         let Some(pause) = state.ha_pause() else {
@@ -122,7 +118,7 @@ impl Controller {
         }
         if let Some(report) = self.ha_pause_step(now, state, pause) {
             let command = self.leader_report(report);
-            self.propose(Subject::HaPause, command, now, state, commands);
+            self.propose(tick, Subject::HaPause, command);
         }
     }
 

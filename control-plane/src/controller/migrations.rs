@@ -10,8 +10,9 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::NodeId;
 use godwit_proto::migrate::TimeoutAction;
 
-use super::Controller;
 use super::in_flight::Subject;
+use super::{Controller, Tick};
+use crate::commands;
 use crate::health::{self, Health};
 use crate::state::State;
 
@@ -25,13 +26,9 @@ const SOURCE_TIMEOUT: Duration = Duration::from_secs(300);
 impl Controller {
     /// Aborts migrations that can never finish, as long as their window is closed. Once the window
     /// is open, only the source or the target can end a migration (CLU-21).
-    pub(super) fn end_migrations(
-        &mut self,
-        now: Duration,
-        state: &State,
-        commands: &mut Vec<Command>,
-    ) {
-        self.end_post_copies(now, state, commands);
+    pub(super) fn end_migrations(&mut self, tick: &mut Tick<'_>) {
+        let (now, state) = (tick.now, tick.state);
+        self.end_post_copies(tick);
         let prepared = state.migrations();
         let prepared: Vec<&Migration> = prepared
             .filter(|migration| migration.phase == MigrationPhase::Prepared)
@@ -59,18 +56,14 @@ impl Controller {
             let Some(error) = self.hopeless(now, state, migration) else {
                 continue;
             };
-            let abort = Command::Migration(MigrationCommand::Abort {
-                migration: migration.id,
-                cause: AbortCause::NotOpened,
-                error,
-            });
-            let subject = Subject::Migration(migration.id);
-            self.propose(subject, abort, now, state, commands);
+            let abort = commands::abort(migration.id, AbortCause::NotOpened, error);
+            self.propose(tick, Subject::Migration(migration.id), abort);
         }
     }
 
     /// Reports in place of a lost source that it serves no memory (CLU-34). The VM's jobs would otherwise wait forever.
-    fn end_post_copies(&mut self, now: Duration, state: &State, commands: &mut Vec<Command>) {
+    fn end_post_copies(&mut self, tick: &mut Tick<'_>) {
+        let (now, state) = (tick.now, tick.state);
         let before = std::mem::take(&mut self.source_deadlines);
         let lost = state.nodes().filter(|node| node.state == NodeState::Lost);
         for found in lost.flat_map(|node| state.served_by(node.id)) {
@@ -93,7 +86,7 @@ impl Controller {
             self.source_deadlines.insert(migration, deadline);
             if now >= deadline {
                 let end = Command::Migration(MigrationCommand::MemoryArrived { migration });
-                self.propose(Subject::Migration(migration), end, now, state, commands);
+                self.propose(tick, Subject::Migration(migration), end);
             }
         }
     }

@@ -111,6 +111,13 @@ pub struct Controller {
     volume_blocker: Option<godwit_proto::codes::CodedError>,
 }
 
+/// The inputs of one [`Controller::tick`], and its commands so far.
+struct Tick<'a> {
+    now: Duration,
+    state: &'a State,
+    commands: Vec<Command>,
+}
+
 #[derive(Clone, Copy, Debug)]
 struct Heard {
     at: Duration,
@@ -302,7 +309,12 @@ impl Controller {
             return Vec::new();
         }
         self.in_flight.settle(now, state);
-        let mut commands = Vec::new();
+        let commands = Vec::new();
+        let mut tick = Tick {
+            now,
+            state,
+            commands,
+        };
         let is_news = self.acted_on != Some(state.revision());
         if is_news {
             self.table.follow(now, held(state));
@@ -310,26 +322,26 @@ impl Controller {
         }
         // Without a quorum, silence says nothing about a node, and the command would be committed when the quorum is back.
         if now <= self.table.last_confirmed() + self.max_quorum_gap {
-            self.run_ha_pause(now, state, &mut commands);
-            self.lapse(now, state, &mut commands);
+            self.run_ha_pause(&mut tick);
+            self.lapse(&mut tick);
         }
-        self.grant(now, state, &mut commands);
+        self.grant(&mut tick);
         if (is_news || self.is_due(now)) && now >= self.plan_again {
             self.plan_again = now + PLAN_EVERY;
             self.acted_on = Some(state.revision());
             self.in_flight.looked();
             self.heard.retain(|node, _| state.node(*node).is_some());
             self.read_changes(state);
-            self.end_migrations(now, state, &mut commands);
-            self.fail_over(now, state, &mut commands);
-            self.restart(now, state, &mut commands);
-            self.repair(now, state, &mut commands);
-            self.evacuate(now, state, &mut commands);
-            self.drain(now, state, &mut commands);
-            self.rebalance(now, state, &mut commands);
-            self.assign_standbys(now, state, &mut commands);
+            self.end_migrations(&mut tick);
+            self.fail_over(&mut tick);
+            self.restart(&mut tick);
+            self.repair(&mut tick);
+            self.evacuate(&mut tick);
+            self.drain(&mut tick);
+            self.rebalance(&mut tick);
+            self.assign_standbys(&mut tick);
         }
-        commands
+        tick.commands
     }
 
     /// When to call [`Controller::tick`] next if nothing else happens.
@@ -346,12 +358,8 @@ impl Controller {
             self.restarts.deadline(now),
             self.moves.deadline(now),
             self.unready_deadline(now),
-            self.repairs.wake_at.map(|at| at.max(self.plan_again)),
             self.tell_at,
-            self.standbys.wake_at.map(|at| at.max(self.plan_again)),
-            self.evacuations.wake_at.map(|at| at.max(self.plan_again)),
-            self.boots.wake_at.map(|at| at.max(self.plan_again)),
-            self.failover_at.map(|at| at.max(self.plan_again)),
+            self.next_plan_at().map(|at| at.max(self.plan_again)),
             is_news.then_some(self.plan_again),
         ];
         let first = deadlines.into_iter().flatten().min();
@@ -360,39 +368,42 @@ impl Controller {
         first.map_or(longest, |first| first.min(longest).max(now))
     }
 
+    /// When the first timer of a planner expires.
+    fn next_plan_at(&self) -> Option<Duration> {
+        let timers = [
+            self.failover_at,
+            self.repairs.wake_at,
+            self.standbys.wake_at,
+            self.evacuations.wake_at,
+            self.boots.wake_at,
+        ];
+        timers.into_iter().flatten().min()
+    }
+
     /// Whether a retry is due, or something has timed out.
     fn is_due(&self, now: Duration) -> bool {
         // Called for each heartbeat, so it must be cheap: nothing here looks at guests.
         let waited = [&self.restarts, &self.moves];
         waited.iter().any(|patience| patience.is_any_due(now))
             || self.in_flight.expired()
-            || self.failover_at.is_some_and(|at| now >= at)
-            || self.repairs.wake_at.is_some_and(|at| now >= at)
-            || self.standbys.wake_at.is_some_and(|at| now >= at)
-            || self.evacuations.wake_at.is_some_and(|at| now >= at)
+            || self.next_plan_at().is_some_and(|at| now >= at)
             || self.tell_at.is_some_and(|at| now >= at)
-            || self.boots.wake_at.is_some_and(|at| now >= at)
             || self
                 .unready_deadline(Duration::ZERO)
                 .is_some_and(|at| now >= at)
     }
 
     /// Adds a command, unless one with the same subject is in flight or a limit is reached.
-    fn propose(
-        &mut self,
-        subject: Subject,
-        command: Command,
-        now: Duration,
-        state: &State,
-        commands: &mut Vec<Command>,
-    ) {
-        if commands.len() < MAX_COMMANDS && self.in_flight.begin(subject, now, state) {
-            commands.push(command);
+    fn propose(&mut self, tick: &mut Tick<'_>, subject: Subject, command: Command) {
+        if tick.commands.len() < MAX_COMMANDS && self.in_flight.begin(subject, tick.now, tick.state)
+        {
+            tick.commands.push(command);
         }
     }
 
     /// Proposes the lapse of leases that have run out.
-    fn lapse(&mut self, now: Duration, state: &State, commands: &mut Vec<Command>) {
+    fn lapse(&mut self, tick: &mut Tick<'_>) {
+        let now = tick.now;
         for (node, incarnation) in self.table.lapsed(now) {
             let lapse = NodeCommand::LapseLease {
                 node,
@@ -400,12 +411,13 @@ impl Controller {
                 reign: self.reign,
             };
             let subject = Subject::Lease(node);
-            self.propose(subject, Command::Node(lapse), now, state, commands);
+            self.propose(tick, subject, Command::Node(lapse));
         }
     }
 
     /// Proposes leases for members that send heartbeats but hold none.
-    fn grant(&mut self, now: Duration, state: &State, commands: &mut Vec<Command>) {
+    fn grant(&mut self, tick: &mut Tick<'_>) {
+        let (now, state) = (tick.now, tick.state);
         let alive = |heard: &Heard, profile: LeaseProfile| {
             // A lease counts from the last quorum round, so it can expire less than its duration after a dead node's last
             // heartbeat. A new one would double the time to failover.
@@ -423,7 +435,7 @@ impl Controller {
             .collect();
         for node in without {
             let grant = Command::Node(NodeCommand::GrantLease { node });
-            self.propose(Subject::Lease(node), grant, now, state, commands);
+            self.propose(tick, Subject::Lease(node), grant);
         }
     }
 }

@@ -3,17 +3,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use godwit_proto::cluster::{
-    Blocker, Command, Guest, GuestCommand, GuestControl, ObjectRef, Operation, OperationKind,
-};
+use godwit_proto::cluster::{Blocker, Guest, GuestControl, ObjectRef, Operation, OperationKind};
 use godwit_proto::codes::ErrorCode;
 use godwit_proto::id::GuestId;
 
-use super::Controller;
 use super::in_flight::Subject;
-use crate::plan;
+use super::{Controller, Tick};
 use crate::scheduler::Space;
 use crate::state::{State, VmAction};
+use crate::{commands, plan};
 
 /// The number of failed migrations after which a VM is shut down.
 pub(super) const MAX_FAILURES: u32 = 3;
@@ -26,12 +24,11 @@ impl Controller {
     /// `blocked` is from the drain's current round, and `failed` has the VMs with [`MAX_FAILURES`].
     pub(super) fn park_blocked(
         &mut self,
-        now: Duration,
-        state: &State,
+        tick: &mut Tick<'_>,
         drain: &Operation,
         (blocked, failed): (&[Blocker], Vec<GuestId>),
-        commands: &mut Vec<Command>,
     ) {
+        let (now, state) = (tick.now, tick.state);
         let before = self.blocked_since.remove(&drain.id).unwrap_or_default();
         if state.stop_blocked_s(drain).is_none() {
             return;
@@ -40,12 +37,8 @@ impl Controller {
         let has_no_target = |one: &Blocker| one.error.code() == ErrorCode::Unschedulable;
         // Unlike a round, this plan does not skip busy VMs or rule out busy targets.
         let unmeasured = Space::default();
-        let planned = plan::evacuate(
-            state,
-            self.space.as_ref().unwrap_or(&unmeasured),
-            node,
-            false,
-        );
+        let space = self.space.as_ref().unwrap_or(&unmeasured);
+        let planned = plan::evacuate(state, space, node, false);
         let is_idle = state.inventory().migrations() == 0;
         let blocked = blocked.iter().filter(|one| is_idle || !has_no_target(one));
         let waits = blocked
@@ -77,18 +70,8 @@ impl Controller {
                 continue;
             }
             // With an expected revision, a stream of edits could keep the VM running.
-            let park = GuestCommand::Control {
-                guest,
-                control: Box::new(GuestControl::Park(node)),
-                expected: None,
-            };
-            self.propose(
-                Subject::Guest(guest),
-                Command::Guest(park),
-                now,
-                state,
-                commands,
-            );
+            let park = commands::control(guest, GuestControl::Park(node));
+            self.propose(tick, Subject::Guest(guest), park);
         }
     }
 }

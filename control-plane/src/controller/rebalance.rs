@@ -1,33 +1,26 @@
 //! Carries out the rebalance that is running.
 
-use std::time::Duration;
-
 use godwit_proto::cluster::{Command, MoveOutcome, OperationState, Rebalance, RebalanceCommand};
 
-use super::Controller;
 use super::in_flight::Subject;
+use super::{Controller, Tick};
 use crate::plan::rebalance::round;
 use crate::scheduler::has_local_volumes;
 use crate::state::State;
 
 impl Controller {
-    pub(super) fn rebalance(&mut self, now: Duration, state: &State, commands: &mut Vec<Command>) {
+    pub(super) fn rebalance(&mut self, tick: &mut Tick<'_>) {
+        let state = tick.state;
         let Some(rebalance) = running(state) else {
             return;
         };
         let round = round(state, self.space.as_ref(), rebalance);
         for (guest, prepare) in round.start {
-            self.propose(
-                Subject::Guest(guest),
-                Command::Migration(prepare),
-                now,
-                state,
-                commands,
-            );
+            self.propose(tick, Subject::Guest(guest), Command::Migration(prepare));
         }
         if !round.skip.is_empty() {
             let skip = Command::Rebalance(RebalanceCommand::Skip(rebalance.id, round.skip));
-            self.propose(Subject::Rebalance(rebalance.id), skip, now, state, commands);
+            self.propose(tick, Subject::Rebalance(rebalance.id), skip);
         }
     }
 }

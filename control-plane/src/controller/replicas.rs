@@ -13,11 +13,11 @@ use godwit_proto::cluster::{
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::VolumeId;
 
-use super::Controller;
 use super::in_flight::Subject;
 use super::scrubs::ScrubTimers;
+use super::{Controller, Tick};
 use crate::health::{self, Health};
-use crate::plan::{self, ReplicaFacts, ReplicaPlan, replica_fault};
+use crate::plan::{self, ReplicaFacts, replica_fault};
 use crate::scheduler::Space;
 use crate::state::{State, truncate_error};
 
@@ -61,7 +61,8 @@ impl Controller {
         !self.repairs.unmeasured.is_empty()
     }
 
-    pub(super) fn repair(&mut self, now: Duration, state: &State, commands: &mut Vec<Command>) {
+    pub(super) fn repair(&mut self, tick: &mut Tick<'_>) {
+        let (now, state) = (tick.now, tick.state);
         self.repairs.wake_at = None;
         let mut changes = self.repairs.plan(now, state, self.space.as_ref());
         changes.retain(|one| {
@@ -70,13 +71,8 @@ impl Controller {
         });
         changes.extend(self.repairs.due_scrubs(now, state));
         for change in changes {
-            self.propose(
-                Subject::Volume(change.volume),
-                Command::Replica(change),
-                now,
-                state,
-                commands,
-            );
+            let subject = Subject::Volume(change.volume);
+            self.propose(tick, subject, Command::Replica(change));
         }
     }
 }
@@ -121,17 +117,10 @@ impl Repairs {
                 .collect(),
             vacated: None,
         };
-        let ReplicaPlan {
-            mut commands,
-            mut blocked,
-            followers,
-        } = plan::replicas(state, space.unwrap_or(&Space::default()), &facts);
+        let mut plan = plan::replicas(state, space.unwrap_or(&Space::default()), &facts);
         let is_add = |command: &ReplicaCommand| matches!(command.change, ReplicaChange::Add(_));
-        let added: BTreeSet<_> = commands
-            .iter()
-            .filter(|one| is_add(one))
-            .map(|one| one.volume)
-            .collect();
+        let adds = plan.commands.iter().filter(|one| is_add(one));
+        let added: BTreeSet<_> = adds.map(|one| one.volume).collect();
         if space.is_some() {
             let without = &take(&mut self.unmeasured) - &added;
             self.postponed.extend(
@@ -141,24 +130,19 @@ impl Repairs {
             );
             self.postponed.retain(|volume, _| !added.contains(volume));
         } else {
-            commands.retain(|command| !is_add(command));
+            plan.commands.retain(|command| !is_add(command));
             // A lack of space stays the reason until the next measurement.
-            blocked.extend(
+            plan.blocked.extend(
                 added
                     .union(&facts.postponed)
                     .filter_map(|volume| self.blocked.remove_entry(volume)),
             );
             self.unmeasured = added;
         }
-        let mut merged = ReplicaPlan {
-            commands,
-            blocked,
-            followers,
-        };
-        merged.block_followers(state);
-        self.blocked = merged.blocked;
+        plan.block_followers(state);
+        self.blocked = plan.blocked;
         self.wake_at = self.postponed.values().copied().chain(self.wake_at).min();
-        merged.commands
+        plan.commands
     }
 
     /// Whether `deadline` has passed. If not, the controller wakes up then.
@@ -173,7 +157,7 @@ impl Repairs {
         let before = take(&mut self.outages);
         let health = Health::of(state);
         let limit = Duration::from_secs(state.settings().replication.replace_after_s.into());
-        for (volume, replication) in mirrored(state) {
+        for (volume, replication) in state.volumes().filter_map(mirrored) {
             let guest = volume.attached.and_then(|guest| state.guest(guest));
             let guest = guest.filter(|guest| guest.failover != FailoverPolicy::Never);
             for replica in &replication.replicas {
@@ -232,9 +216,6 @@ impl Repairs {
     }
 }
 
-fn mirrored(state: &State) -> impl Iterator<Item = (&Volume, &Replication)> {
-    state
-        .volumes()
-        .filter(|volume| !volume.erasing)
-        .filter_map(|volume| Some((volume, volume.mirrored()?)))
+fn mirrored(volume: &Volume) -> Option<(&Volume, &Replication)> {
+    Some((volume, volume.mirrored().filter(|_| !volume.erasing)?))
 }

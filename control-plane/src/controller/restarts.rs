@@ -6,8 +6,8 @@ use std::time::Duration;
 use godwit_proto::cluster::{Command, Event, EventKind, ObjectRef, Owner, RunIntent};
 use godwit_proto::id::{GuestId, Timestamp};
 
-use super::Controller;
 use super::in_flight::Subject;
+use super::{Controller, Tick};
 use crate::plan;
 use crate::state::{State, Watch};
 
@@ -56,7 +56,8 @@ impl Controller {
         }
     }
 
-    pub(super) fn restart(&mut self, now: Duration, state: &State, commands: &mut Vec<Command>) {
+    pub(super) fn restart(&mut self, tick: &mut Tick<'_>) {
+        let (now, state) = (tick.now, tick.state);
         self.boots.update(now, state, &self.unowned);
         if self.unowned.is_empty() {
             self.restarts.forget_others();
@@ -74,7 +75,7 @@ impl Controller {
                 && self.boots.admit(&mut gate, now, state, step)
             {
                 let start = Command::Guest(step.to_start());
-                self.propose(Subject::Guest(step.guest), start, now, state, commands);
+                self.propose(tick, Subject::Guest(step.guest), start);
             }
         }
         self.restarts.forget_others();

@@ -4,14 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
 use std::time::Duration;
 
-use godwit_proto::cluster::{
-    ObjectRef, ObservedState, Owner, ReplicaChange, ReplicaCommand, Volume,
-};
+use godwit_proto::cluster::{ObjectRef, Owner, ReplicaChange, ReplicaCommand, Volume};
 use godwit_proto::id::{NodeId, VolumeId};
 use godwit_proto::replica_file::MAX_VOLUME_BYTES;
 
 use super::replicas::Repairs;
-use crate::state::State;
+use crate::state::{State, is_active, millis_between};
 
 /// The longest pause before the first scrub of a single replica. Each election restarts it, so it must stay short.
 const LONGEST_PAUSE: Duration = Duration::from_hours(1);
@@ -68,8 +66,7 @@ impl Repairs {
             // The age starts from the log's time, or frequent elections would postpone scrubs forever.
             let last = replication.scrub.canceled.or(replication.scrub.finished);
             let last = last.unwrap_or(volume.meta.created);
-            let age =
-                Duration::from_millis(state.now().as_millis().saturating_sub(last.as_millis()));
+            let age = Duration::from_millis(millis_between(last, state.now()));
             let key = (volume.id, replication.scrub.count, last.as_millis());
             let (seen, age) = before.ages.get(&key).copied().unwrap_or((now, age));
             self.scrubs.ages.insert(key, (seen, age));
@@ -129,9 +126,6 @@ fn may_get_metadata(state: &State, volume: &Volume) -> bool {
         && matches!(volume.holder, None | Some(ObjectRef::Snapshot(_)))
         && guest.is_none_or(|guest| match guest.ownership.owner {
             Owner::Nobody => !guest.ownership.lingers,
-            _ => matches!(
-                guest.observed.state,
-                ObservedState::Running | ObservedState::Paused
-            ),
+            _ => is_active(&guest.observed.state),
         })
 }

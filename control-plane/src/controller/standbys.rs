@@ -3,17 +3,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use godwit_proto::cluster::{
-    Command, FailoverPolicy, Guest, GuestCommand, GuestControl, StandbyChange, StandbyCommand,
-};
+use godwit_proto::cluster::{FailoverPolicy, Guest, GuestControl, StandbyChange, StandbyCommand};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{Epoch, GuestId, NodeId, Revision, Timestamp};
 
-use super::Controller;
 use super::in_flight::Subject;
-use crate::plan;
+use super::{Controller, Tick};
 use crate::scheduler::Inventory;
 use crate::state::State;
+use crate::{commands, plan};
 
 /// How long a node may take to create a standby's process.
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -101,12 +99,8 @@ impl Standbys {
 }
 
 impl Controller {
-    pub(super) fn assign_standbys(
-        &mut self,
-        now: Duration,
-        state: &State,
-        commands: &mut Vec<Command>,
-    ) {
+    pub(super) fn assign_standbys(&mut self, tick: &mut Tick<'_>) {
+        let (now, state) = (tick.now, tick.state);
         let is_wanted = |id: &GuestId| state.guest(*id).is_some_and(Guest::wants_standby);
         self.standbys.assigned.retain(|id, _| is_wanted(id));
         self.standbys.lost.retain(|id, _| is_wanted(id));
@@ -135,12 +129,8 @@ impl Controller {
                 seeding.extend(command.is_some().then_some(primary));
             }
             if let Some(command) = command {
-                let command = Command::Guest(GuestCommand::Control {
-                    guest: guest.id,
-                    control: Box::new(GuestControl::Standby(Box::new(command))),
-                    expected: None,
-                });
-                self.propose(Subject::Guest(guest.id), command, now, state, commands);
+                let command = commands::control(guest.id, GuestControl::Standby(Box::new(command)));
+                self.propose(tick, Subject::Guest(guest.id), command);
             }
         }
     }

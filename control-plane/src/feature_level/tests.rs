@@ -6,7 +6,7 @@ use godwit_proto::record::{HAS_REQUIRED_FIELDS, Kind, RecordReader, RecordWriter
 
 use super::*;
 use crate::state::tests::ownership::World;
-use crate::state::tests::restored;
+use crate::state::tests::{assert_refused, restored};
 use crate::state::{Restore, RestoreError};
 
 fn reports(world: &World, levels: &[u16]) -> Reports {
@@ -56,11 +56,7 @@ fn a_raise_that_leaves_out_a_member_or_repeats_an_earlier_leaders_is_rejected() 
         })
     };
     let nodes = world.nodes;
-    let rejection = world.workload.apply(raise(&nodes[..2])).unwrap_err();
-    assert!(
-        rejection.to_string().contains(name(&world, 2)),
-        "{rejection}"
-    );
+    assert_refused(world.workload.apply(raise(&nodes[..2])), name(&world, 2));
     assert_eq!(world.workload.state.feature_level(), FeatureLevel::INITIAL);
     world.workload.apply(raise(&nodes)).unwrap();
     world.workload.apply(raise(&nodes)).unwrap_err();
@@ -165,15 +161,12 @@ fn a_command_that_sets_a_required_field_needs_that_fields_level() {
     );
     new.template.slots = new.template.device_set().request(&[("lan", 9)]).unwrap();
     let needed = requirement(&world.workload.state, &create(new.clone())).unwrap();
-    let error = reports(&world, &[3, 3])
-        .check(&world.workload.state, needed)
-        .unwrap_err();
-    assert!(
-        error
-            .message
-            .contains("`vm.devices` requires feature level 3"),
-        "{error}"
+    let checked = reports(&world, &[3, 3]).check(&world.workload.state, needed);
+    let (error, expected) = (
+        checked.unwrap_err(),
+        "`vm.devices` requires feature level 3",
     );
+    assert!(error.message.contains(expected), "{error}");
     assert!(error.fix.unwrap().ends_with(name(&world, 2)));
     assert_eq!(
         requirement(&raised(world).workload.state, &create(new)),

@@ -3,7 +3,7 @@
 use godwit_proto::api::ProblemKind as Kind;
 use godwit_proto::cluster::{
     Command, Fault, FeatureLevel, GuestCommand, HealthCommand, Labels, NetworkFault, ObservedState,
-    PoolFault, ResourceCommand, RuleKind, StandbyChange, Strength,
+    PoolFault, PoolKind, ResourceCommand, RuleKind, StandbyChange, Strength,
 };
 use godwit_proto::id::{NetworkId, RuleId};
 
@@ -40,13 +40,16 @@ impl Cluster {
         fitting.iter().map(|node| node.as_bytes()[0]).collect()
     }
 
-    fn problems(&self, kind: Kind) -> Vec<(String, String)> {
+    pub(crate) fn problems(&self, kind: Kind) -> Vec<problems::Problem> {
         let state = self.state();
         let all = problems::of_cluster(state, state.now(), &plan::survival(state), &[]);
-        let of_kind = all.into_iter().filter(|problem| problem.key.kind == kind);
-        of_kind
-            .map(|problem| (problem.name, problem.detail))
-            .collect()
+        Vec::from_iter(all.into_iter().filter(|one| one.key.kind == kind))
+    }
+
+    /// The detail of the last problem of a kind; empty if there is none.
+    pub(crate) fn detail(&self, kind: Kind) -> String {
+        let last = self.problems(kind).pop();
+        last.map(|problem| problem.detail).unwrap_or_default()
     }
 }
 
@@ -163,38 +166,24 @@ fn packet_loss_is_blamed_on_the_node_that_all_lossy_links_share() {
         Vec::from_iter((1..=5).filter(|number| health.blamed_links(node(*number)).is_some()))
     };
     let named = |cluster: &Cluster| {
-        Vec::from_iter(
-            cluster
-                .problems(Kind::NetworkDegraded)
-                .into_iter()
-                .map(|one| one.0),
-        )
+        let all = cluster.problems(Kind::NetworkDegraded);
+        Vec::from_iter(all.into_iter().map(|one| one.name))
     };
     cluster.has(1, &[Fault::Link(node(4))]);
-    assert_eq!(
-        (blamed(&cluster), named(&cluster)),
-        (vec![], vec!["n1".into(), "n4".into()])
-    );
+    assert_eq!(blamed(&cluster), [0; 0]);
+    assert_eq!(named(&cluster), ["n1", "n4"]);
     // Only the senders notice what a node fails to receive.
     for number in 1..=3 {
         cluster.has(number, &[Fault::Link(node(4)), Fault::Link(node(5))]);
     }
-    assert_eq!(
-        (blamed(&cluster), named(&cluster)),
-        (vec![4, 5], vec!["n4".into(), "n5".into()])
-    );
+    assert_eq!(blamed(&cluster), [4, 5]);
+    assert_eq!(named(&cluster), ["n4", "n5"]);
 }
 
 #[test]
 fn a_vm_that_is_cut_off_is_a_problem_that_gives_the_reason_why_it_stays() {
     let mut cluster = Cluster::running(3);
-    let detail = |cluster: &Cluster| {
-        cluster
-            .problems(Kind::VmUnreachable)
-            .pop()
-            .unwrap_or_default()
-            .1
-    };
+    let detail = |cluster: &Cluster| cluster.detail(Kind::VmUnreachable);
     cluster.has(2, &[UNPLUGGED, HANGING]);
     assert_eq!(detail(&cluster), "");
     assert_eq!(
@@ -211,7 +200,7 @@ fn a_vm_that_is_cut_off_is_a_problem_that_gives_the_reason_why_it_stays() {
     assert_eq!(detail(&cluster), "");
     let unrepaired = cluster.problems(Kind::NetworkDown);
     assert!(
-        unrepaired.len() == 3 && unrepaired[0].1.ends_with("as last reported"),
+        unrepaired.len() == 3 && unrepaired[0].detail.ends_with("as last reported"),
         "{unrepaired:?}"
     );
 }
@@ -264,7 +253,7 @@ pub(crate) fn with_broken_rule() -> Cluster {
 fn a_required_rule_that_a_takeover_has_broken_is_a_problem() {
     let found = with_broken_rule().problems(Kind::RuleBroken);
     assert!(
-        found.len() == 1 && found[0].1.contains("main-zone"),
+        found.len() == 1 && found[0].detail.contains("main-zone"),
         "{found:?}"
     );
 }
@@ -294,12 +283,8 @@ fn no_plan_copies_a_disk_that_cannot_be_read() {
     cluster.clone().migrate(3).unwrap_err();
     let plan = plan::drain(cluster.state(), node(1));
     assert!(plan.steps.is_empty());
-    assert!(
-        plan.blocked[0]
-            .error
-            .message
-            .contains("its pool is hanging")
-    );
+    let message = &plan.blocked[0].error.message;
+    assert!(message.contains("its pool is hanging"));
 }
 
 #[test]
@@ -332,13 +317,9 @@ fn disk_errors_stay_a_problem_until_the_vm_boots() {
     cluster.has(2, &[Fault::DiskErrors(VM)]);
     assert_eq!(cluster.problems(Kind::VmDiskErrors), []);
     cluster.has(1, &[Fault::DiskErrors(VM)]);
-    assert!(cluster.problems(Kind::VmDiskErrors)[0].1.contains("still"));
+    assert!(cluster.detail(Kind::VmDiskErrors).contains("still"));
     cluster.has(1, &[]);
-    assert!(
-        cluster.problems(Kind::VmDiskErrors)[0]
-            .1
-            .contains("last one")
-    );
+    assert!(cluster.detail(Kind::VmDiskErrors).contains("last one"));
     cluster.lapse(1).unwrap();
     cluster.fail_over(2).unwrap();
     assert_eq!(cluster.problems(Kind::VmDiskErrors), []);
@@ -347,12 +328,7 @@ fn disk_errors_stay_a_problem_until_the_vm_boots() {
 #[test]
 fn a_vm_leaves_a_shared_pool_that_fails_but_not_one_that_hangs() {
     let mut cluster = Cluster::new(0);
-    let create_pool = commands::create_pool(
-        pool(3),
-        "nfs",
-        godwit_proto::cluster::PoolKind::Shared,
-        "/nfs",
-    );
+    let create_pool = commands::create_pool(pool(3), "nfs", PoolKind::Shared, "/nfs");
     cluster.apply(create_pool).unwrap();
     for number in 1..=2 {
         cluster.join(number, |report| report.pools.push(pool(3)));
@@ -367,20 +343,14 @@ fn a_vm_leaves_a_shared_pool_that_fails_but_not_one_that_hangs() {
     ] {
         cluster.has(1, &[fault]);
         assert!(plan::misplaced(cluster.state()).contains_key(&VM));
-        assert!(
-            cluster.problems(Kind::VmUnreachable)[0]
-                .1
-                .ends_with("trying to migrate it")
-        );
+        let detail = cluster.detail(Kind::VmUnreachable);
+        assert!(detail.ends_with("trying to migrate it"));
     }
     cluster.has(1, &[Fault::Pool(pool(3), PoolFault::Hanging)]);
     assert!(plan::misplaced(cluster.state()).is_empty());
     cluster.clone().migrate(2).unwrap_err();
-    assert!(
-        cluster.problems(Kind::VmUnreachable)[0]
-            .1
-            .ends_with("power the node off")
-    );
+    let detail = cluster.detail(Kind::VmUnreachable);
+    assert!(detail.ends_with("power the node off"));
     cluster.lapse(1).unwrap();
     assert_eq!(plan::fail_over(cluster.state()).steps[0].node, node(2));
 }

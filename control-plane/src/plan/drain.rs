@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use godwit_proto::cluster::{
-    Blocker, Departure, DrainPlan, Guest, MigrationCommand, MigrationReason, ObservedState, Owner,
-    PlannedMove, PoolKind, RunIntent, limits,
+    Blocker, Departure, DrainPlan, Guest, MigrationCommand, MigrationReason, Owner, PlannedMove,
+    PoolKind, RunIntent, limits,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{GuestId, MigrationId, NodeId};
@@ -13,7 +13,7 @@ use godwit_proto::migrate::Terms;
 use super::{Draft, Plan, Step};
 use crate::health;
 use crate::scheduler::{Purpose, Rejection, Space};
-use crate::state::{State, VmAction, truncate_error};
+use crate::state::{State, VmAction, is_active, truncate_error};
 
 /// The migrations away from `node` that can start now within the limits on migrations, the largest
 /// guests first. Guests that cannot be moved are listed as blocked, with the reason.
@@ -121,7 +121,7 @@ pub fn drain_round(
     draft.plan.blocked.truncate(limits::MAX_BLOCKERS);
     Round {
         plan: draft.plan,
-        changed: changes.finish(),
+        changed: changes.after,
     }
 }
 
@@ -225,8 +225,7 @@ impl<'a> Changes<'a> {
             return;
         };
         let plan = self.after.get_or_insert_with(|| before.clone());
-        let reasons: Vec<String> = because.iter().map(ToString::to_string).collect();
-        let mut reason = reasons.join(", ");
+        let mut reason = Rejection::join(because);
         let end = reason.floor_char_boundary(limits::MAX_DEPARTURE_BYTES);
         reason.truncate(end);
         let one = &mut plan.moves[*place];
@@ -239,10 +238,6 @@ impl<'a> Changes<'a> {
         });
         one.target = target;
     }
-
-    fn finish(self) -> Option<DrainPlan> {
-        self.after
-    }
 }
 
 pub(super) fn owned_by(guest: &Guest, node: NodeId) -> bool {
@@ -251,10 +246,7 @@ pub(super) fn owned_by(guest: &Guest, node: NodeId) -> bool {
 
 /// Whether a guest is known to run, so that it can be migrated.
 pub(super) const fn moves(guest: &Guest) -> bool {
-    matches!(
-        guest.observed.state,
-        ObservedState::Running | ObservedState::Paused
-    )
+    is_active(&guest.observed.state)
 }
 
 impl Step {

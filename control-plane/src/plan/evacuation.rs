@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use godwit_proto::cluster::{Blocker, Guest, Owner, RunIntent, limits};
+use godwit_proto::cluster::{Blocker, Owner, RunIntent, limits};
 use godwit_proto::id::{GuestId, NodeId};
 
 use super::Draft;
@@ -102,7 +102,8 @@ pub fn evacuate_with(
         };
         draft.take_space(guest, target);
         if !offline {
-            moved.insert(guest.id, draft.settle(guest, target));
+            let settled = draft.inventory.reassign(Some(guest), guest, target);
+            moved.insert(guest.id, settled);
         }
         planned.push(Evacuated {
             guest: guest.id,
@@ -123,19 +124,5 @@ pub fn evacuate_with(
         moves: planned,
         blocked: draft.plan.blocked,
         after,
-    }
-}
-
-impl Draft<'_> {
-    /// Puts a guest on its next node for good, and returns it as it is there.
-    fn settle(&mut self, guest: &Guest, target: NodeId) -> Guest {
-        self.inventory.remove_guest(guest);
-        let mut settled = guest.clone();
-        settled.ownership.owner = Owner::Node {
-            node: target,
-            epoch: guest.ownership.highest.next(),
-        };
-        self.inventory.add_guest(&settled);
-        settled
     }
 }

@@ -1,7 +1,8 @@
 //! Plans for the guests of lost nodes.
 
-use godwit_proto::cluster::{FailoverPolicy, Guest, GuestCommand, RunIntent};
+use godwit_proto::cluster::{Guest, GuestCommand, RunIntent};
 
+use super::node_loss::failover_order;
 use super::{Draft, Plan, Step};
 use crate::scheduler::{Demand, Purpose, check};
 use crate::state::{State, as_restarted};
@@ -24,14 +25,7 @@ pub fn fail_over_except(state: &State, mut postponed: impl FnMut(&Guest) -> bool
         .flat_map(|node| state.guests_on(node.id))
         .filter(|guest| state.check_fail_over(guest).is_ok() && !postponed(guest))
         .collect();
-    guests.sort_by_key(|guest| {
-        let priority = match guest.failover {
-            FailoverPolicy::Never => None,
-            FailoverPolicy::Restart { priority } => Some(priority),
-        };
-        let size = (guest.template.memory_bytes, guest.template.vcpus);
-        (std::cmp::Reverse((priority, size)), guest.id)
-    });
+    guests.sort_by_key(|guest| failover_order(guest));
     // A guest that was migrating between two lost nodes is listed for both.
     guests.dedup_by_key(|guest| guest.id);
     for guest in guests {

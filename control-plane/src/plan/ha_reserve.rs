@@ -17,7 +17,8 @@ use super::drain::{moves, of_node, owned_by};
 use super::horizon::Horizon;
 use super::node_loss::{Losses, Survival, by_size};
 use super::standby::{reserve_standby, standby_demand};
-use crate::scheduler::{Amount, Demand, Inventory, Purpose, Scheduler, check};
+use crate::commands;
+use crate::scheduler::{Amount, Demand, Inventory, Purpose, Rejection, Scheduler, check};
 use crate::state::State;
 
 /// The most guests that a refusal names.
@@ -91,18 +92,7 @@ pub fn check_room_to_drain(
     move_replicas: bool,
 ) -> Result<(), CodedError> {
     let operation = OperationId::from_bytes([0; 16]);
-    check_room(
-        state,
-        &Command::Node(NodeCommand::Drain {
-            node,
-            operation,
-            plan: None,
-            use_reserve: false,
-            stopped_vms: false,
-            move_replicas,
-            stop_blocked_s: None,
-        }),
-    )
+    check_room(state, &commands::drain(node, operation, move_replicas))
 }
 
 fn check_node_command(state: &State, command: &NodeCommand) -> Result<(), CodedError> {
@@ -242,14 +232,9 @@ fn check_change(state: &State, id: GuestId, wanted: &GuestTemplate) -> Result<()
     };
     template.vcpus = template.vcpus.max(wanted.vcpus);
     template.memory_bytes = template.memory_bytes.max(wanted.memory_bytes);
-    check_growth(
-        state,
-        &Guest {
-            template,
-            ..guest.clone()
-        },
-        None,
-    )
+    let mut grown = guest.clone();
+    grown.template = template;
+    check_growth(state, &grown, None)
 }
 
 /// `guest` has its new size, and migrates to `target` first if there is one.
@@ -282,19 +267,8 @@ fn check_policy(state: &State, id: GuestId, failover: FailoverPolicy) -> Result<
     let Some(guest) = guest else {
         return Ok(());
     };
-    let refusal = RefusedChange {
-        sentence: format!(
-            "cannot change the failover policy of VM {}",
-            guest.meta.name
-        ),
-        fix: "add a node, or stop some VMs",
-        has_force: false,
-    };
-    let mut after = Outlook::of(state);
-    let settled = after.moved.entry(id).or_insert_with(|| guest.clone());
-    settled.failover = failover;
-    after.add_standby(id);
-    after.check(&refusal, || Outlook::of(state))
+    let change = format!("change the failover policy of VM {}", guest.meta.name);
+    check_protection(state, guest, &change, |vm| vm.failover = failover)
 }
 
 /// A standby takes capacity that the VMs of other nodes may need.
@@ -302,15 +276,25 @@ fn check_standby(state: &State, id: GuestId) -> Result<(), CodedError> {
     let Some(guest) = state.guest(id).filter(|guest| !guest.tuning.wants_standby) else {
         return Ok(());
     };
+    let change = format!("give VM {} a standby", guest.meta.name);
+    check_protection(state, guest, &change, |vm| vm.tuning.wants_standby = true)
+}
+
+/// Checks the cluster after an `edit` that makes a guest need a place on another node.
+fn check_protection(
+    state: &State,
+    guest: &Guest,
+    change: &str,
+    edit: impl FnOnce(&mut Guest),
+) -> Result<(), CodedError> {
     let refusal = RefusedChange {
-        sentence: format!("cannot give VM {} a standby", guest.meta.name),
+        sentence: format!("cannot {change}"),
         fix: "add a node, or stop some VMs",
         has_force: false,
     };
     let mut after = Outlook::of(state);
-    let settled = after.moved.entry(id).or_insert_with(|| guest.clone());
-    settled.tuning.wants_standby = true;
-    after.add_standby(id);
+    edit(after.moved.entry(guest.id).or_insert_with(|| guest.clone()));
+    after.add_standby(guest.id);
     after.check(&refusal, || Outlook::of(state))
 }
 
@@ -363,16 +347,9 @@ impl<'a> Outlook<'a> {
 
     /// Puts a guest on a node. `counted` is the guest as the inventory counts it, if it does.
     fn put(&mut self, counted: Option<&Guest>, guest: &Guest, node: NodeId) {
-        if let Some(counted) = counted {
-            self.inventory.remove_guest(counted);
-        }
-        let mut settled = guest.clone();
-        settled.intent = RunIntent::Running;
-        settled.ownership.owner = Owner::Node {
-            node,
-            epoch: guest.ownership.highest.next(),
-        };
-        self.inventory.add_guest(&settled);
+        let mut running = guest.clone();
+        running.intent = RunIntent::Running;
+        let settled = self.inventory.reassign(counted, &running, node);
         self.moved.insert(guest.id, settled);
     }
 
@@ -501,8 +478,7 @@ fn closest(
         (distance, &node.meta.name, reasons)
     });
     let (_, node, reasons) = rejected.min_by_key(|(distance, ..)| *distance)?;
-    let reasons: Vec<String> = reasons.iter().map(ToString::to_string).collect();
-    let (guest, reasons) = (&guest.meta.name, reasons.join(", "));
+    let (guest, reasons) = (&guest.meta.name, Rejection::join(&reasons));
     Some(format!(
         "the closest fit for VM {guest} is node {node}: {reasons}"
     ))

@@ -7,10 +7,10 @@ use godwit_proto::cluster::{
 };
 use godwit_proto::id::{GuestId, NodeId, PoolId};
 
-use super::drain::moves;
+use super::drain::{is_only_busy, moves};
 use super::{Draft, Step};
 use crate::health;
-use crate::scheduler::{Demand, Inventory, Purpose, Rejection, Space, check};
+use crate::scheduler::{Demand, Inventory, Purpose, Space, check};
 use crate::state::{State, VmAction};
 
 /// The running VMs that should leave their nodes, and why.
@@ -144,12 +144,8 @@ pub fn why_stranded(state: &State, guest: &Guest) -> Option<&'static str> {
     }
     let inventory = state.inventory();
     let demand = escape_demand(state, inventory, guest);
-    let is_possible = state.hosts().any(|node| {
-        let rejections = check(state, inventory, &demand, node);
-        rejections
-            .iter()
-            .all(|one| matches!(one, Rejection::MigrationLimit { .. }))
-    });
+    let mut hosts = state.hosts();
+    let is_possible = hosts.any(|node| is_only_busy(&check(state, inventory, &demand, node)));
     if !is_possible {
         return Some("no healthy node can take it");
     }

@@ -74,6 +74,19 @@ pub struct Step {
     pub node: NodeId,
 }
 
+impl Inventory {
+    /// Counts `guest` on `node` under a fresh epoch, in place of `counted`. Returns the guest as it is there.
+    fn reassign(&mut self, counted: Option<&Guest>, guest: &Guest, node: NodeId) -> Guest {
+        if let Some(counted) = counted {
+            self.remove_guest(counted);
+        }
+        let (mut placed, epoch) = (guest.clone(), guest.ownership.highest.next());
+        placed.ownership.owner = Owner::Node { node, epoch };
+        self.add_guest(&placed);
+        placed
+    }
+}
+
 /// A plan under construction.
 struct Draft<'a> {
     state: &'a State,
@@ -109,7 +122,7 @@ impl<'a> Draft<'a> {
 
     /// Places a guest that is booted. `guest` is its current state, `restarted` its state after the
     /// boot.
-    fn boot(&mut self, guest: &Guest, restarted: &Guest) -> bool {
+    fn boot(&mut self, guest: &Guest, restarted: &Guest) {
         let demand = Demand::new(self.state, &self.inventory, restarted, Purpose::Start);
         let chosen = self.scheduler.choose(&self.inventory, &demand);
         // The fit nodes may be full. The VM migrates to one when it can.
@@ -123,16 +136,10 @@ impl<'a> Draft<'a> {
                 .choose(&self.inventory, &demand.without_ports()?)
         });
         let Some(node) = chosen else {
-            self.block(guest, restarted, Purpose::Start);
-            return false;
+            return self.block(guest, restarted, Purpose::Start);
         };
-        self.inventory.remove_guest(guest);
-        let mut placed = restarted.clone();
-        let epoch = placed.ownership.highest.next();
-        placed.ownership.owner = Owner::Node { node, epoch };
-        self.inventory.add_guest(&placed);
+        self.inventory.reassign(Some(guest), restarted, node);
         self.step(guest, node);
-        true
     }
 
     /// Chooses the node that a guest would migrate to. For a stopped one, it prefers a node where it could start.

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use godwit_proto::cluster::{FailoverPolicy, Guest, NodeState, Owner, RunIntent};
+use godwit_proto::cluster::{FailoverPolicy, Guest, NodeState, RunIntent};
 use godwit_proto::id::{GuestId, NodeId};
 
+use super::drain::owned_by;
 use super::horizon::Horizon;
 use crate::health::Health;
 use crate::scheduler::{Demand, Inventory, Purpose, Scheduler};
@@ -157,7 +158,7 @@ impl<'a> Losses<'a> {
             }) {
                 continue;
             }
-            let mut restarted = as_restarted(guest);
+            let restarted = as_restarted(guest);
             let demand = Demand::planned(
                 self.state,
                 &self.inventory,
@@ -183,12 +184,7 @@ impl<'a> Losses<'a> {
                 }
                 continue;
             };
-            self.inventory.remove_guest(guest);
-            restarted.ownership.owner = Owner::Node {
-                node: target,
-                epoch: restarted.ownership.highest.next(),
-            };
-            self.inventory.add_guest(&restarted);
+            let restarted = self.inventory.reassign(Some(guest), &restarted, target);
             placed.push((guest, restarted));
         }
         for (guest, restarted) in placed {
@@ -211,17 +207,17 @@ fn guests_to_restart<'a>(
     moved: &'a BTreeMap<GuestId, Guest>,
     node: NodeId,
 ) -> Vec<&'a Guest> {
-    let is_there = |guest: &&Guest| {
-        guest.intent == RunIntent::Running
-            && matches!(guest.ownership.owner, Owner::Node { node: owner, .. } if owner == node)
-    };
+    let is_there = |guest: &&Guest| guest.intent == RunIntent::Running && owned_by(guest, node);
     let staying = state.guests_on(node).filter(|g| !moved.contains_key(&g.id));
     let mut guests: Vec<&Guest> = staying.chain(moved.values()).filter(is_there).collect();
-    guests.sort_by_key(|guest| {
-        let size = (guest.template.memory_bytes, guest.template.vcpus);
-        (std::cmp::Reverse((priority(guest), size)), guest.id)
-    });
+    guests.sort_by_key(|guest| failover_order(guest));
     guests
+}
+
+/// Sorts by priority, and the largest guests first within a priority.
+pub(super) fn failover_order(guest: &Guest) -> impl Ord + use<> {
+    let size = (guest.template.memory_bytes, guest.template.vcpus);
+    (std::cmp::Reverse((priority(guest), size)), guest.id)
 }
 
 /// Sorts the largest guests first.

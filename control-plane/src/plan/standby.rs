@@ -4,7 +4,7 @@ use godwit_proto::cluster::{Guest, Owner, Standby, SyncState, limits};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::NodeId;
 
-use crate::scheduler::{Demand, Inventory, Purpose, Scheduler, check};
+use crate::scheduler::{Demand, Inventory, Purpose, Rejection, Scheduler, check};
 use crate::state::{State, truncate_error};
 
 /// The requirements of a live migration that copies no disks. The inventory must count the VM where its ownership says.
@@ -91,10 +91,8 @@ pub(crate) fn standby_obstacle(state: &State, guest: &Guest) -> Option<CodedErro
     );
     let mut error = CodedError::new(ErrorCode::Unschedulable, text);
     for (node, reasons) in rejected.iter().take(limits::MAX_BLOCKERS) {
-        let reasons: Vec<_> = reasons.iter().map(ToString::to_string).collect();
-        error
-            .causes
-            .push(format!("node {}: {}", node.meta.name, reasons.join(", ")));
+        let cause = format!("node {}: {}", node.meta.name, Rejection::join(reasons));
+        error.causes.push(cause);
     }
     let mut replicas = state
         .replicated_volumes(guest)

@@ -19,8 +19,9 @@ use super::{drain, fail_over, restart};
 use crate::invariants;
 use crate::state::State;
 use crate::state::tests::commands;
-use crate::workload::{Random, Size, Workload, plain_drain};
+use crate::workload::{Random, Size, Workload};
 
+const DRAIN: OperationId = OperationId::from_bytes([1; 16]);
 const SMALL: Size = Size {
     nodes: 8,
     guests: 60,
@@ -39,6 +40,20 @@ fn busiest(state: &State) -> NodeId {
         .unwrap()
 }
 
+/// A small cluster, and its node with the most guests.
+fn with_busiest(seed: u64) -> (Workload, NodeId) {
+    let workload = Workload::full(SMALL, seed);
+    let node = busiest(&workload.state);
+    (workload, node)
+}
+
+/// The same while that node is being drained.
+fn draining(seed: u64) -> (Workload, NodeId) {
+    let (mut workload, node) = with_busiest(seed);
+    workload.apply(commands::drain(node, DRAIN, false)).unwrap();
+    (workload, node)
+}
+
 fn priority(state: &State, guest: godwit_proto::id::GuestId) -> u8 {
     match state.guest(guest).unwrap().failover {
         FailoverPolicy::Restart { priority } => priority,
@@ -51,8 +66,7 @@ proptest! {
 
     #[test]
     fn every_guest_of_a_lost_node_is_started_elsewhere_or_says_why_not(seed in any::<u64>()) {
-        let mut workload = Workload::full(SMALL, seed);
-        let node = busiest(&workload.state);
+        let (mut workload, node) = with_busiest(seed);
         prop_assert!(fail_over(&workload.state).steps.is_empty());
         lapse(&mut workload, node);
         let owned: BTreeSet<_> = workload.state.guests_on(node).map(|guest| guest.id).collect();
@@ -74,11 +88,7 @@ proptest! {
 
     #[test]
     fn a_drain_in_rounds_empties_the_node_or_says_what_holds_it_up(seed in any::<u64>()) {
-        let mut workload = Workload::full(SMALL, seed);
-        let node = busiest(&workload.state);
-        let operation = OperationId::from_bytes([1; 16]);
-        let drain_node = plain_drain(node, operation);
-        workload.apply(Command::Node(drain_node)).unwrap();
+        let (mut workload, node) = draining(seed);
         let mut round = 0_u32;
         let blocked = loop {
             let plan = drain(&workload.state, node);
@@ -88,10 +98,8 @@ proptest! {
             for step in plan.steps {
                 round += 1;
                 prop_assert!(round < 1000, "it comes to an end");
-                let mut bytes = [0; 16];
-                bytes[..4].copy_from_slice(&round.to_le_bytes());
-                let migration = MigrationId::from_bytes(bytes);
-                let reason = MigrationReason::Drain(operation);
+                let migration = MigrationId::from_bytes(u128::from(round).to_le_bytes());
+                let reason = MigrationReason::Drain(DRAIN);
                 let prepare = step.to_migration(migration, reason, Terms::default());
                 prop_assert!(workload.apply(Command::Migration(prepare)).is_ok());
                 workload.hand_over(migration);
@@ -104,7 +112,7 @@ proptest! {
         };
         let left = workload.state.guests_on(node).count();
         prop_assert_eq!(left, blocked.len());
-        let state = &workload.state.operation(operation).unwrap().state;
+        let state = &workload.state.operation(DRAIN).unwrap().state;
         prop_assert_eq!(left == 0, matches!(state, OperationState::Done { .. }));
         let running = workload.state.guests().filter(|g| g.intent == RunIntent::Running);
         let owned = running.filter(|guest| guest.ownership.owner != Owner::Nobody).count();
@@ -133,11 +141,7 @@ fn guests_that_crashed_are_started_again_and_those_that_were_stopped_are_not() {
 #[test]
 fn a_plan_that_is_out_of_date_is_refused_step_by_step_and_does_no_harm() {
     let mut random = Random::new(5);
-    let mut workload = Workload::full(SMALL, 5);
-    let node = busiest(&workload.state);
-    let operation = OperationId::from_bytes([1; 16]);
-    let drain_node = plain_drain(node, operation);
-    workload.apply(Command::Node(drain_node)).unwrap();
+    let (mut workload, node) = draining(5);
     let plan = drain(&workload.state, node);
     assert!(!plan.steps.is_empty());
     for step in &plan.steps {
@@ -155,15 +159,7 @@ fn a_plan_that_is_out_of_date_is_refused_step_by_step_and_does_no_harm() {
 
 #[test]
 fn a_drain_keeps_within_the_limits_on_migrations() {
-    let workload = {
-        let mut workload = Workload::full(SMALL, 4);
-        let node = busiest(&workload.state);
-        let operation = OperationId::from_bytes([1; 16]);
-        let drain_node = plain_drain(node, operation);
-        workload.apply(Command::Node(drain_node)).unwrap();
-        workload
-    };
-    let node = busiest(&workload.state);
+    let (workload, node) = draining(4);
     let plan = drain(&workload.state, node);
     let limit = workload.state.settings().migrations_per_node as usize;
     assert_eq!(plan.steps.len(), limit);

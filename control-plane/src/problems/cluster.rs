@@ -11,7 +11,7 @@ use godwit_proto::id::{GuestId, Revision, Timestamp};
 
 use super::{Problem, backups, health, hosts};
 use crate::plan::Survival;
-use crate::state::State;
+use crate::state::{State, is_active};
 
 /// A failover is listed until the lost node is back, within these bounds. The lower one outlasts an election.
 const MIN_FAILOVER_MS: u64 = 60_000;
@@ -103,11 +103,7 @@ fn left_off(state: &State, vm: &Guest) -> Option<Problem> {
 
 /// It lasts through the attempts to seed one, or a VM whose attempts keep failing would never be reported.
 fn missing_standby(state: &State, vm: &Guest) -> Option<Problem> {
-    let is_running = vm.intent == RunIntent::Running
-        && matches!(
-            vm.observed.state,
-            ObservedState::Running | ObservedState::Paused
-        );
+    let is_running = vm.intent == RunIntent::Running && is_active(&vm.observed.state);
     if !is_running
         || state.ha_pause().is_some()
         || vm.standby().is_some_and(|standby| standby.is_armed)

@@ -9,7 +9,7 @@ use godwit_proto::cluster::{
 use godwit_proto::id::Timestamp;
 
 use super::Problem;
-use crate::state::State;
+use crate::state::{State, millis_between};
 
 /// A pool is filling below the first share of free space, until it has the second.
 const LOW_PERCENT: u128 = 10;
@@ -181,5 +181,5 @@ fn expiry_text(expiry: Timestamp, now: Timestamp) -> String {
 }
 
 fn is_expiring(expiry: Timestamp, now: Timestamp) -> bool {
-    expiry.as_millis().saturating_sub(now.as_millis()) < EXPIRY_NOTICE_MS
+    millis_between(now, expiry) < EXPIRY_NOTICE_MS
 }

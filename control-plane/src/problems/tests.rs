@@ -28,10 +28,8 @@ fn with_receiver(mut cluster: Cluster) -> Cluster {
         key_digest: [0; 32],
         ciphertext: Vec::new(),
     };
-    notify(
-        &mut cluster,
-        NotifyCommand::Create(RECEIVER, "hook".into(), endpoint),
-    );
+    let create = NotifyCommand::Create(RECEIVER, "hook".into(), endpoint);
+    notify(&mut cluster, create);
     cluster
 }
 
@@ -41,21 +39,17 @@ fn later(cluster: &Cluster, seconds: u64) -> Timestamp {
 
 fn kinds(cluster: &Cluster) -> Vec<Kind> {
     let state = &restored(cluster.state());
-    let unprotected = Vec::from_iter(
-        survives_node_loss(state, cluster.vm())
-            .is_err()
-            .then_some(VM),
-    );
+    let is_unprotected = survives_node_loss(state, cluster.vm()).is_err();
+    let unprotected = Vec::from_iter(is_unprotected.then_some(VM));
     let problems = of_cluster(state, later(cluster, 100), &survival(state), &unprotected);
     problems.iter().map(|problem| problem.key.kind).collect()
 }
 
-fn measure(cluster: &mut Cluster, facts: &HostFacts) {
-    let found = findings(
-        cluster.state().node(node(1)).unwrap(),
-        facts,
-        later(cluster, 0),
-    );
+fn measure(cluster: &mut Cluster, set: impl FnOnce(&mut HostFacts)) {
+    let mut facts = HostFacts::default();
+    set(&mut facts);
+    let state = cluster.state();
+    let found = findings(state.node(node(1)).unwrap(), &facts, state.now());
     notify(cluster, NotifyCommand::Report(node(1), found));
 }
 
@@ -66,56 +60,38 @@ fn free(cluster: &mut Cluster, free_bytes: u64) {
         free_bytes,
         largest_file_bytes: None,
     };
-    measure(
-        cluster,
-        &HostFacts {
-            pools: vec![room],
-            ..HostFacts::default()
-        },
-    );
+    measure(cluster, |facts| facts.pools = vec![room]);
 }
 
 fn dashboard(cluster: &mut Cluster, days: u64) {
     let dashboard_expiry = Some(later(cluster, days * 86_400));
-    measure(
-        cluster,
-        &HostFacts {
-            dashboard_expiry,
-            ..HostFacts::default()
-        },
-    );
+    measure(cluster, |facts| facts.dashboard_expiry = dashboard_expiry);
 }
 
 fn client(cluster: &mut Cluster, days: u64) {
     let clients = [("laptop".into(), later(cluster, days * 86_400))].into();
-    measure(
-        cluster,
-        &HostFacts {
-            clients,
-            ..HostFacts::default()
-        },
-    );
+    measure(cluster, |facts| facts.clients = clients);
     restart(cluster);
 }
 
 fn pinned(cluster: &mut Cluster, days: u64, is_receiver: bool) {
-    let (mut facts, expiry) = (HostFacts::default(), later(cluster, days * 86_400));
-    match is_receiver {
+    let expiry = later(cluster, days * 86_400);
+    measure(cluster, |facts| match is_receiver {
         true => facts.receivers = [("hook".into(), expiry)].into(),
         false => facts.provider_expiry = Some(expiry),
-    }
-    measure(cluster, &facts);
+    });
 }
 
 /// A daemon that has restarted has measured nothing yet.
 fn restart(cluster: &mut Cluster) {
     cluster.join(1, |_| {});
-    measure(cluster, &HostFacts::default());
+    measure(cluster, |_| {});
 }
 
 #[test]
 fn each_problem_is_listed_from_its_cause_until_its_fix() {
     type Step = fn(&mut Cluster);
+    let expiring = Kind::CertificateExpiring;
     let table: [(Kind, Step, Step); _] = [
         (
             Kind::NodeLost,
@@ -182,34 +158,16 @@ fn each_problem_is_listed_from_its_cause_until_its_fix() {
                 free(c, 11);
             },
         ),
-        (
-            Kind::CertificateExpiring,
-            |c| dashboard(c, 6),
-            |c| dashboard(c, 8),
-        ),
-        (
-            Kind::CertificateExpiring,
-            |c| client(c, 6),
-            |c| client(c, 8),
-        ),
-        (
-            Kind::CertificateExpiring,
-            |c| pinned(c, 6, true),
-            |c| pinned(c, 8, true),
-        ),
-        (
-            Kind::CertificateExpiring,
-            |c| pinned(c, 6, false),
-            |c| pinned(c, 8, false),
-        ),
+        (expiring, |c| dashboard(c, 6), |c| dashboard(c, 8)),
+        (expiring, |c| client(c, 6), |c| client(c, 8)),
+        (expiring, |c| pinned(c, 6, true), |c| pinned(c, 8, true)),
+        (expiring, |c| pinned(c, 6, false), |c| pinned(c, 8, false)),
         (
             Kind::ReceiverFailing,
             |c| notify(c, NotifyCommand::Failed(RECEIVER, "timeout".into())),
             |c| {
-                notify(
-                    c,
-                    Batch::default().delivered(c.state().object(RECEIVER).unwrap()),
-                );
+                let receiver = c.state().object(RECEIVER).unwrap();
+                notify(c, Batch::default().delivered(receiver));
             },
         ),
     ];
@@ -294,12 +252,8 @@ impl Run {
                 }
                 continue;
             }
-            assert!(
-                batch
-                    .raised
-                    .iter()
-                    .all(|one| self.open.insert(one.key.clone()))
-            );
+            let mut raised = batch.raised.iter();
+            assert!(raised.all(|one| self.open.insert(one.key.clone())));
             assert!(batch.resolved.iter().all(|one| self.open.remove(&one.key)));
             let title = notification(state, "a", state.now(), &batch).title;
             self.titles.push(title.split_once("] ").unwrap().1.into());

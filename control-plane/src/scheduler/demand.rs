@@ -118,10 +118,7 @@ impl<'a> Demand<'a> {
         let template = &guest.template;
         let mut pools = Vec::new();
         let mut bound = Vec::new();
-        for attachment in &template.volumes {
-            let Some(volume) = state.volume(attachment.volume) else {
-                continue;
-            };
+        for volume in state.volumes_of(template) {
             let kind = state.pool(volume.pool).map(|pool| pool.kind);
             let is_local = kind == Some(PoolKind::Local);
             match volume.node.filter(|_| is_local && purpose != Purpose::Move) {

@@ -194,11 +194,9 @@ fn told(nodes: &[NodeVerdict]) -> Vec<String> {
             None => told.push((rejections, node.name.clone())),
         }
     }
-    let told = told.into_iter().map(|(rejections, names)| {
-        let reasons: Vec<String> = rejections.iter().map(ToString::to_string).collect();
-        format!("{names}: {}", reasons.join(", "))
-    });
-    told.collect()
+    told.into_iter()
+        .map(|(rejections, names)| format!("{names}: {}", Rejection::join(rejections)))
+        .collect()
 }
 
 /// Explains the placement of `guest`. Agrees with [`Scheduler::choose`] but is much slower, because

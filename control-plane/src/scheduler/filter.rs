@@ -364,6 +364,11 @@ impl Rejection {
         })
     }
 
+    /// Several reasons as one phrase.
+    pub(crate) fn join(reasons: &[Self]) -> String {
+        Vec::from_iter(reasons.iter().map(ToString::to_string)).join(", ")
+    }
+
     /// A text that is the same for all rejections of a kind, to count them.
     #[must_use]
     pub const fn summary(&self) -> &'static str {

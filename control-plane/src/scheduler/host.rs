@@ -83,8 +83,7 @@ impl Host {
     }
 
     pub(super) fn take(&mut self, amount: Amount) {
-        self.used.memory_mib += amount.memory_mib;
-        self.used.cpu_milli += amount.cpu_milli;
+        self.used = self.used.plus(amount);
         self.guests += 1;
     }
 
@@ -96,10 +95,7 @@ impl Host {
     }
 
     pub(super) const fn free(&self) -> Amount {
-        Amount {
-            memory_mib: self.total.memory_mib.saturating_sub(self.used.memory_mib),
-            cpu_milli: self.total.cpu_milli.saturating_sub(self.used.cpu_milli),
-        }
+        self.total.minus(self.used)
     }
 
     pub(super) const fn fits(&self, amount: Amount) -> bool {
@@ -129,17 +125,10 @@ impl Host {
             true => 4 * WHOLE,
             false => ((used * reciprocal) >> 32) as u32,
         };
+        let used = self.used.plus(more);
         (
-            share(
-                self.used.memory_mib + more.memory_mib,
-                self.total.memory_mib,
-                self.per_memory,
-            ),
-            share(
-                self.used.cpu_milli + more.cpu_milli,
-                self.total.cpu_milli,
-                self.per_cpu,
-            ),
+            share(used.memory_mib, self.total.memory_mib, self.per_memory),
+            share(used.cpu_milli, self.total.cpu_milli, self.per_cpu),
         )
     }
 }
@@ -148,12 +137,16 @@ impl Host {
 mod tests {
     use super::*;
 
-    fn host(memory_mib: u64, cpu_milli: u64) -> Host {
-        let mut host = Host::default();
-        host.set_total(Amount {
+    fn amount(memory_mib: u64, cpu_milli: u64) -> Amount {
+        Amount {
             memory_mib,
             cpu_milli,
-        });
+        }
+    }
+
+    fn host(memory_mib: u64, cpu_milli: u64) -> Host {
+        let mut host = Host::default();
+        host.set_total(amount(memory_mib, cpu_milli));
         host
     }
 
@@ -182,23 +175,14 @@ mod tests {
     #[test]
     fn a_guest_fits_to_the_last_byte_and_not_beyond() {
         let mut host = host(1024, 4000);
-        let half = Amount {
-            memory_mib: 512,
-            cpu_milli: 1000,
-        };
+        let half = amount(512, 1000);
         assert!(host.fits(half) && host.load() == 0);
         host.take(half);
         assert!(host.fits(half));
         assert!(host.load().abs_diff(WHOLE / 2) <= 1);
         host.take(half);
-        assert!(!host.fits(Amount {
-            memory_mib: 1,
-            cpu_milli: 0
-        }));
-        assert!(host.fits(Amount {
-            memory_mib: 0,
-            cpu_milli: 2000
-        }));
+        assert!(!host.fits(amount(1, 0)));
+        assert!(host.fits(amount(0, 2000)));
         assert!(host.load().abs_diff(WHOLE) <= 1);
         host.give_back(half);
         host.give_back(half);
@@ -208,16 +192,10 @@ mod tests {
     #[test]
     fn a_node_that_shrinks_below_what_it_promised_takes_nothing_and_breaks_nothing() {
         let mut host = host(1024, 4000);
-        host.take(Amount {
-            memory_mib: 1024,
-            cpu_milli: 4000,
-        });
+        host.take(amount(1024, 4000));
         host.set_total(Amount::default());
         assert_eq!(host.free(), Amount::default());
-        assert!(!host.fits(Amount {
-            memory_mib: 1,
-            cpu_milli: 0
-        }));
+        assert!(!host.fits(amount(1, 0)));
         assert_eq!(host.load(), 4 * WHOLE);
     }
 }

@@ -16,7 +16,8 @@ use godwit_proto::cluster::{
 };
 use godwit_proto::id::{NodeId, Revision, Timestamp};
 
-use super::{Context, Refusal, State, check};
+use super::{Context, Refusal, State, check, millis_between};
+use crate::commands;
 
 /// How long an admitted machine has to join.
 pub const TIME_TO_JOIN: Duration = Duration::from_hours(24);
@@ -82,10 +83,7 @@ impl State {
             pools: Vec::new(),
             networks: Vec::new(),
         };
-        Some(Command::Node(NodeCommand::Join {
-            report: Box::new(report),
-            lower_baseline: false,
-        }))
+        Some(commands::join(report, false))
     }
 
     /// The nodes to remove at `now`: machines whose time to join is over, and stand-ins whose
@@ -93,9 +91,7 @@ impl State {
     #[must_use]
     pub fn overdue(&self, now: Timestamp) -> Vec<NodeId> {
         let time = u64::try_from(TIME_TO_JOIN.as_millis()).unwrap_or(u64::MAX);
-        let is_late = |machine: &&AdmittedMachine| {
-            now.as_millis().saturating_sub(machine.since.as_millis()) >= time
-        };
+        let is_late = |machine: &&AdmittedMachine| millis_between(machine.since, now) >= time;
         let late = self.admitted().filter(is_late).map(|machine| machine.id);
         let stand_ins = self
             .nodes()

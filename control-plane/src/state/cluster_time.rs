@@ -10,7 +10,7 @@ use godwit_proto::cluster::{
 };
 use godwit_proto::id::{NodeId, Timestamp};
 
-use super::{Context, Refusal, State};
+use super::{Context, Refusal, State, millis_between};
 
 /// A smaller lead is waited out.
 const MIN_LEAD_MS: u64 = 60_000;
@@ -23,9 +23,7 @@ impl State {
     /// The command with which `node`, whose clock shows `clock`, should have the cluster time corrected.
     #[must_use]
     pub fn time_correction(&self, node: NodeId, clock: Timestamp) -> Option<ClusterCommand> {
-        if !self.has_level_4()
-            || self.now.as_millis().saturating_sub(clock.as_millis()) < MIN_LEAD_MS
-        {
+        if !self.has_level_4() || millis_between(clock, self.now) < MIN_LEAD_MS {
             return None;
         }
         // It may be the leader's clock that is behind, so a second one must confirm it.
@@ -78,7 +76,7 @@ impl State {
             .filter(|one| one.meta.created > now);
         for mut identity in Vec::from_iter(future.cloned()) {
             // It keeps the validity that it has left, so an expired one stays expired.
-            let lead_ms = self.now.as_millis().saturating_sub(now.as_millis());
+            let lead_ms = millis_between(now, self.now);
             identity.expires =
                 Timestamp::from_millis(identity.expires.as_millis().saturating_sub(lead_ms));
             (identity.meta.created, identity.meta.revision) = (now, context.revision);

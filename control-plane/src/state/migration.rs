@@ -243,9 +243,7 @@ impl State {
     fn want_moving(&self, id: MigrationId) -> Result<(&Migration, Handoff), Refusal> {
         let migration = self.migrations.want(id)?;
         if migration.phase.is_finished() {
-            return Err(Refusal::MigrationPhase {
-                phase: migration.phase.clone(),
-            });
+            return Err(Refusal::migration_phase(migration));
         }
         match self.guests.want(migration.guest)?.ownership.owner {
             Owner::Moving(handoff) if handoff.migration == id => Ok((migration, handoff)),
@@ -266,9 +264,7 @@ impl State {
             None => self.want_moving(id)?.0,
         };
         if migration.phase == MigrationPhase::WindowOpen {
-            return Err(Refusal::MigrationPhase {
-                phase: migration.phase.clone(),
-            });
+            return Err(Refusal::migration_phase(migration));
         }
         check::filled("token", token)?;
         if migration.token.is_some() {
@@ -287,9 +283,7 @@ impl State {
     ) -> Result<ObjectRef, Refusal> {
         let (migration, mut handoff) = self.want_moving(id)?;
         if handoff.window == Window::Open || self.is_copying_disks(migration) {
-            return Err(Refusal::MigrationPhase {
-                phase: migration.phase.clone(),
-            });
+            return Err(Refusal::migration_phase(migration));
         }
         let mut migration = migration.clone();
         let mut guest = self.guests.want(migration.guest)?.clone();
@@ -340,9 +334,7 @@ impl State {
             });
         }
         if handoff.window == Window::Closed {
-            return Err(Refusal::MigrationPhase {
-                phase: migration.phase,
-            });
+            return Err(Refusal::migration_phase(&migration));
         }
         if let Some(receipt) = receipt {
             check::longest("receipt", receipt, limits::MAX_RECEIPT_BYTES)?;
@@ -390,9 +382,7 @@ impl State {
         let object = ObjectRef::Migration(id);
         let mut migration = self.migrations.want(id)?.clone();
         if !migration.phase.is_finished() || migration.receipt.is_some() {
-            return Err(Refusal::MigrationPhase {
-                phase: migration.phase,
-            });
+            return Err(Refusal::migration_phase(&migration));
         }
         migration.receipt = Some(receipt.to_owned());
         // The source writes the receipt once it has sent all memory.
@@ -411,9 +401,7 @@ impl State {
         let object = ObjectRef::Migration(id);
         let mut migration = self.migrations.want(id)?.clone();
         if !migration.memory_follows {
-            return Err(Refusal::MigrationPhase {
-                phase: migration.phase,
-            });
+            return Err(Refusal::migration_phase(&migration));
         }
         migration.memory_follows = false;
         let source = migration.source;
@@ -442,9 +430,7 @@ impl State {
             (AbortCause::NotOpened, Window::Open) => false,
         };
         if !possible {
-            return Err(Refusal::MigrationPhase {
-                phase: migration.phase.clone(),
-            });
+            return Err(Refusal::migration_phase(migration));
         }
         check_error(error)?;
         let mut guest = self.guests.want(migration.guest)?.clone();

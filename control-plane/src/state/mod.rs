@@ -86,8 +86,8 @@ use std::ops::RangeInclusive;
 use godwit_proto::cluster::{
     AdmittedMachine, Applied, Command, CpuBaseline, DoneRequest, DrainPlan, Entry, Event,
     EventKind, FeatureLevel, FormerNode, Guest, GuestTemplate, Image, Lease, LeaseState, Meta,
-    Migration, Network, Node, ObjectRef, Operation, OperationState, PlacementRule, Pool, Reign,
-    Response, Settings, Volume, limits,
+    Migration, Network, Node, ObjectRef, ObservedState, Operation, OperationState, PlacementRule,
+    Pool, Reign, Response, Settings, Volume, limits,
 };
 use godwit_proto::id::{
     BaselineId, GuestId, IdentityId, MigrationId, NetworkId, NodeId, OperationId, PoolId,
@@ -669,4 +669,14 @@ fn digest(command: &Command) -> Result<u64, Refusal> {
     let bytes = command.encode();
     let bytes = bytes.map_err(|error| Refusal::invalid("command", error.to_string()))?;
     Ok(xxhash_rust::xxh3::xxh3_64(&bytes))
+}
+
+/// Whether a VM is reported as running or paused.
+pub(crate) const fn is_active(observed: &ObservedState) -> bool {
+    matches!(observed, ObservedState::Running | ObservedState::Paused)
+}
+
+/// The milliseconds from `earlier` to `later`; 0 if `later` is not later.
+pub(crate) const fn millis_between(earlier: Timestamp, later: Timestamp) -> u64 {
+    later.as_millis().saturating_sub(earlier.as_millis())
 }

@@ -125,9 +125,7 @@ impl State {
             || epoch != migration.successor
             || self.is_copying_disks(&migration)
         {
-            return Err(Refusal::MigrationPhase {
-                phase: migration.phase,
-            });
+            return Err(Refusal::migration_phase(&migration));
         }
         migration.phase = MigrationPhase::Completed { at: context.now };
         let (object, target) = (ObjectRef::Migration(id), migration.target);

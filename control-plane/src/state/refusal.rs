@@ -1,6 +1,6 @@
 //! The reasons why commands are refused.
 
-use godwit_proto::cluster::{Guest, MigrationPhase, Node, NodeState, ObjectRef, Volume};
+use godwit_proto::cluster::{Guest, Migration, MigrationPhase, Node, NodeState, ObjectRef, Volume};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{Epoch, Revision};
 
@@ -318,6 +318,11 @@ impl Refusal {
             found: found.into(),
             fix,
         }
+    }
+
+    pub(super) fn migration_phase(migration: &Migration) -> Self {
+        let phase = migration.phase.clone();
+        Self::MigrationPhase { phase }
     }
 
     pub(super) fn volume_state(volume: &Volume, found: &'static str, fix: &'static str) -> Self {

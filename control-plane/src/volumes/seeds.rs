@@ -10,7 +10,7 @@ use godwit_proto::cluster::{
 };
 use godwit_proto::id::{ImageId, NodeId, PoolId, VolumeId};
 
-use crate::state::State;
+use crate::state::{State, millis_between};
 
 /// For this many milliseconds, a volume is assumed to be nearly equal to its origin.
 const FRESH_MS: u64 = 600_000;
@@ -194,9 +194,5 @@ fn may_read(node: NodeId, volume: &Volume) -> bool {
 }
 
 fn is_fresh(state: &State, volume: &Volume) -> bool {
-    state
-        .now()
-        .as_millis()
-        .saturating_sub(volume.meta.created.as_millis())
-        < FRESH_MS
+    millis_between(volume.meta.created, state.now()) < FRESH_MS
 }

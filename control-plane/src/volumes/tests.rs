@@ -80,15 +80,7 @@ impl World {
     /// Files by name and inode.
     fn files(&self, node: usize, files: &[(&str, u64)]) -> VolumeFiles {
         let size_bytes = SIZE;
-        let facts = |(name, inode): &(&str, u64)| {
-            (
-                (*name).into(),
-                FileFacts {
-                    size_bytes,
-                    inode: *inode,
-                },
-            )
-        };
+        let facts = |&(name, inode): &(&str, u64)| (name.into(), FileFacts { size_bytes, inode });
         Listing::new(self.nodes[node], files.iter().map(facts)).into_files(VOLUME)
     }
 
@@ -103,12 +95,8 @@ impl World {
     }
 
     fn reconciled(&self, node: usize, files: &[(&str, u64)]) -> Reconciliation {
-        reconcile(
-            &self.workload.state,
-            self.nodes[node],
-            POOL,
-            &self.files(node, files),
-        )
+        let files = self.files(node, files);
+        reconcile(&self.workload.state, self.nodes[node], POOL, &files)
     }
 }
 
@@ -224,11 +212,8 @@ fn the_kept_image_of_a_deleted_volume_outlives_a_cancelled_migration() {
 fn a_dead_target_claims_a_marked_copy_and_reports_nothing_while_it_finds_none() {
     let mut world = World::with_volume();
     world.hand_over(1);
-    let gone = commands::abort(
-        id(1),
-        AbortCause::TargetGone,
-        CodedError::new(ErrorCode::Other, "it died"),
-    );
+    let error = CodedError::new(ErrorCode::Other, "it died");
+    let gone = commands::abort(id(1), AbortCause::TargetGone, error);
     let state = &world.workload.state;
     assert_eq!(deciding_volumes(state, world.nodes[1], &gone).len(), 1);
     for files in [None, Some(VolumeFiles::none(VOLUME))] {
@@ -254,13 +239,9 @@ fn a_dead_target_claims_a_marked_copy_and_reports_nothing_while_it_finds_none() 
 #[test]
 fn old_memory_is_not_revived_when_its_target_is_removed_by_force() {
     let revives = |world: &World| {
-        let mut guests = desired(&world.workload.state, world.nodes[0])
-            .guests
-            .into_iter();
-        guests
-            .find(|guest| guest.id == world.guest)
-            .unwrap()
-            .revives
+        let guests = desired(&world.workload.state, world.nodes[0]).guests;
+        let guest = guests.iter().find(|guest| guest.id == world.guest);
+        guest.unwrap().revives
     };
     let mut world = World::with_volume();
     world.hand_over(1);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use godwit_proto::cluster::{Command, FailoverPolicy, FeatureLevel, RaiseLevel};
+use godwit_proto::cluster::{FailoverPolicy, FeatureLevel};
 use godwit_proto::id::Epoch;
 
 use super::{Broken, Faults, Process, World};
@@ -24,11 +24,7 @@ fn explore(failover: FailoverPolicy, faults: Faults, broken: Broken) -> Reached 
     let mut reached = Reached::default();
     let mut seen = BTreeSet::new();
     let mut first = World::new(failover, faults, broken);
-    let raise = RaiseLevel {
-        level: FeatureLevel::SUPPORTED,
-        supporters: first.hosts.iter().map(|host| host.id).collect(),
-    };
-    first.cluster.apply(Command::RaiseLevel(raise)).unwrap();
+    first.cluster.raise_level(FeatureLevel::SUPPORTED);
     let mut open = vec![(first.digest(), first)];
     while let Some((digest, world)) = open.pop() {
         if !seen.insert(digest) {

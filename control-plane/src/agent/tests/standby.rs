@@ -55,16 +55,14 @@ fn change(actions: &[Action]) -> Option<StandbyChange> {
 
 #[test]
 fn output_is_released_only_on_a_desired_state_from_after_the_assignment() {
-    let mut agent = agent(&Ledger::default());
+    let mut agent = fresh();
     let found = process(2, Doing::Running, StandbyPhase::Protected);
     let mut vm = guest(2, Role::Owner);
     vm.observed = ObservedState::Running;
     assert_eq!(decide(&mut agent, &state(4, vec![vm.clone()]), &found), []);
     vm.aborted = Some(STANDBY);
-    assert_eq!(
-        decide(&mut agent, &with_standby(vm.clone(), true), &found),
-        []
-    );
+    let armed = with_standby(vm.clone(), true);
+    assert_eq!(decide(&mut agent, &armed, &found), []);
     vm.role = Role::Source(moving(Window::Closed, Some("token")));
     let release = Action::Standby {
         guest: GUEST,
@@ -76,16 +74,10 @@ fn output_is_released_only_on_a_desired_state_from_after_the_assignment() {
 
 #[test]
 fn a_crashed_primary_is_reported_after_its_standby_had_time_to_take_over() {
-    let mut agent = agent(&Ledger::default());
+    let mut agent = fresh();
     let found = [found(2, Doing::Ended(End::Failed(error())))];
-    assert_eq!(
-        decide(
-            &mut agent,
-            &with_standby(guest(2, Role::Owner), true),
-            &found
-        ),
-        []
-    );
+    let armed = with_standby(guest(2, Role::Owner), true);
+    assert_eq!(decide(&mut agent, &armed, &found), []);
     let end = Duration::from_millis(3_200);
     assert_eq!(agent.next_wake(), Some(end));
     assert_eq!(
@@ -98,7 +90,7 @@ fn a_crashed_primary_is_reported_after_its_standby_had_time_to_take_over() {
 #[test]
 fn a_takeover_is_repeated_quickly_and_given_up_unless_the_standby_is_armed() {
     for is_armed in [false, true] {
-        let mut agent = agent(&Ledger::default());
+        let mut agent = fresh();
         let found = process(3, Doing::Starting, StandbyPhase::WantsTakeover(7));
         let desired = with_standby(guest(3, Role::Standby), is_armed);
         let first = decide(&mut agent, &desired, &found);
@@ -116,28 +108,15 @@ fn a_takeover_is_repeated_quickly_and_given_up_unless_the_standby_is_armed() {
 
 #[test]
 fn a_primary_delays_its_drop_for_a_standby_that_should_take_over() {
+    use StandbyFinding::{Equal, PrimaryContinues, PrimaryGone, StandbyBetter};
+
     let silence = CodedError::new(ErrorCode::LinkLost, "silent");
     for (error, links, waits, finding) in [
-        (
-            silence.clone(),
-            StandbyFinding::Equal,
-            false,
-            StandbyFinding::PrimaryContinues,
-        ),
-        (
-            silence,
-            StandbyFinding::StandbyBetter,
-            true,
-            StandbyFinding::PrimaryContinues,
-        ),
-        (
-            switchover_reason(),
-            StandbyFinding::Equal,
-            true,
-            StandbyFinding::PrimaryGone,
-        ),
+        (silence.clone(), Equal, false, PrimaryContinues),
+        (silence, StandbyBetter, true, PrimaryContinues),
+        (switchover_reason(), Equal, true, PrimaryGone),
     ] {
-        let mut agent = agent(&Ledger::default());
+        let mut agent = fresh();
         let found = process(2, Doing::Running, StandbyPhase::Ended(Some(error.clone())));
         assert_eq!(primary_finding(&found, GUEST, Epoch::new(2)), Some(finding));
         let desired = with_standby(guest(2, Role::Owner), true);
@@ -151,9 +130,9 @@ fn a_primary_delays_its_drop_for_a_standby_that_should_take_over() {
 
 #[test]
 fn a_committed_takeover_waits_for_a_lease() {
-    let mut agent = agent(&Ledger::default());
+    let mut agent = fresh();
     let found = process(3, Doing::Starting, StandbyPhase::WantsTakeover(7));
-    agent.learn(&state(6, vec![guest(3, Role::Owner)])).unwrap();
+    agent.learn(&owning(6, 3)).unwrap();
     let mut takes_over = |renewed_at, now| {
         let grant = Grant {
             incarnation: Incarnation::new(1),

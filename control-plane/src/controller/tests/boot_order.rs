@@ -53,14 +53,11 @@ fn start_times(world: &mut World, seconds: u64) -> Vec<Option<u64>> {
 
 #[test]
 fn vms_start_by_priority_and_few_at_a_time() {
-    let mut world = after_power_cut(
-        6,
-        1,
-        BootSettings {
-            per_node: 2,
-            time_s: 10,
-        },
-    );
+    let boot = BootSettings {
+        per_node: 2,
+        time_s: 10,
+    };
+    let mut world = after_power_cut(6, 1, boot);
     let mut waves: Vec<u64> = start_times(&mut world, 45)
         .into_iter()
         .map(|second| second.unwrap() / 10)
@@ -87,14 +84,11 @@ fn an_important_vm_that_keeps_crashing_does_not_hold_the_others_back_for_good() 
 
 #[test]
 fn an_important_vm_that_fails_during_every_boot_holds_the_others_back_only_once() {
-    let mut world = after_power_cut(
-        2,
-        1,
-        BootSettings {
-            per_node: 8,
-            time_s: 60,
-        },
-    );
+    let boot = BootSettings {
+        per_node: 8,
+        time_s: 60,
+    };
+    let mut world = after_power_cut(2, 1, boot);
     let [important, other] = world.guests()[..] else {
         unreachable!()
     };

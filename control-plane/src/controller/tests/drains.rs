@@ -3,15 +3,13 @@
 use std::collections::BTreeSet;
 
 use godwit_proto::cluster::{
-    ClusterCommand, Command, Migration, MigrationCommand, ObservedState, OperationState, Owner,
-    RunIntent, Scheduling, limits,
+    ClusterCommand, Command, ObservedState, OperationState, Owner, RunIntent, Scheduling, limits,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{GuestId, NodeId};
 
 use super::{OPERATION, World};
 use crate::state::tests::commands;
-use crate::workload::plain_drain;
 
 /// A cluster in which a node with many guests is being drained, and every move of three of them fails.
 struct Drained {
@@ -28,8 +26,7 @@ impl Drained {
         let guests = world.workload.state.guests_on(node).map(|guest| guest.id);
         let guests: Vec<GuestId> = guests.collect();
         assert!(guests.len() > 4, "{}", guests.len());
-        let operation = OPERATION;
-        world.apply(Command::Node(plain_drain(node, operation)));
+        world.apply(commands::drain(node, OPERATION, false));
         Self {
             world,
             node,
@@ -41,23 +38,14 @@ impl Drained {
     fn pass(&mut self) {
         self.world.pass(1, &[]);
         for migration in self.world.migrating() {
-            match self.failing.contains(&migration.guest) {
-                true => self.fail(&migration),
-                false => self.complete(&migration),
+            let id = migration.id;
+            if self.failing.contains(&migration.guest) {
+                self.world
+                    .abort(id, ErrorCode::Disk, "its disk is not there");
+            } else {
+                self.world.workload.migrate(id);
             }
         }
-    }
-
-    fn fail(&mut self, migration: &Migration) {
-        self.world
-            .abort(migration.id, ErrorCode::Disk, "its disk is not there");
-    }
-
-    fn complete(&mut self, migration: &Migration) {
-        let migration = migration.id;
-        self.world.workload.hand_over(migration);
-        let arrived = MigrationCommand::MemoryArrived { migration };
-        self.world.apply(Command::Migration(arrived));
     }
 
     fn left(&self) -> BTreeSet<GuestId> {
@@ -98,7 +86,7 @@ fn a_drain_reports_blockers_whose_explanation_is_too_long_for_the_log() {
         let reason = "é".repeat(limits::MAX_TEXT_BYTES / 2);
         world.apply(commands::cordon(other, &reason));
     }
-    world.apply(Command::Node(plain_drain(node, OPERATION)));
+    world.apply(commands::drain(node, OPERATION, false));
     world.pass(8, &[]);
     let state = &world.workload.state;
     let blockers = &state.operation(OPERATION).unwrap().blockers;
@@ -113,7 +101,7 @@ fn a_drain_reports_a_vm_whose_volumes_may_not_migrate_and_migrates_it_when_they_
     let mut world = World::of(cluster.workload);
     let error = CodedError::new(ErrorCode::FeatureLevel, "a node is too old");
     world.controller.set_volume_blocker(Some(error.clone()));
-    world.apply(Command::Node(plain_drain(node, OPERATION)));
+    world.apply(commands::drain(node, OPERATION, false));
     world.pass(8, &[]);
     let state = &world.workload.state;
     let migrating: Vec<_> = state.migrations().map(|one| one.guest).collect();

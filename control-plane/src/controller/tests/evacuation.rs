@@ -88,14 +88,8 @@ fn a_fault_that_follows_a_vm_moves_it_ever_more_rarely() {
     for _ in 0..8 {
         let sick = world.owner(VM);
         for number in 1..=3 {
-            world.apply(report(
-                number,
-                if node(number) == sick {
-                    &[UNPLUGGED]
-                } else {
-                    &[]
-                },
-            ));
+            let faults = (node(number) == sick).then_some(UNPLUGGED);
+            world.apply(report(number, faults.as_slice()));
         }
         waits.push(world.next_move(700).unwrap().1);
         world.with_cluster(|cluster| {
@@ -156,10 +150,8 @@ fn any_migration_is_aborted_when_a_fault_would_stall_it_or_cut_its_vm_off() {
 fn a_vm_that_has_left_its_own_disk_migrates_or_reboots_on_the_node_of_its_replica() {
     let mut cluster = Cluster::running(3);
     cluster.drop_replica(1, 1).unwrap();
-    assert_eq!(
-        World::of(cluster.workload.clone()).next_move(10).unwrap().0,
-        2
-    );
+    let mut world = World::of(cluster.workload.clone());
+    assert_eq!(world.next_move(10).unwrap().0, 2);
 
     cluster.control(GuestControl::Reboot).unwrap();
     cluster.observe(ObservedState::Stopped).unwrap();

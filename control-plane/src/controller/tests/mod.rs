@@ -15,9 +15,9 @@ mod standbys;
 use std::time::Duration;
 
 use godwit_proto::cluster::{
-    AbortCause, ClusterCommand, Command, Guest, GuestCommand, Heartbeat, HeartbeatAnswer,
-    LeaseAnswer, Migration, MigrationPhase, NodeCommand, ObservedState, OperationState, Owner,
-    Role, RunIntent,
+    AbortCause, ClusterCommand, Command, DesiredGuest, FailoverPolicy, Guest, GuestCommand,
+    Heartbeat, HeartbeatAnswer, Labels, LeaseAnswer, Migration, MigrationPhase, NodeCommand,
+    ObservedState, OperationState, Owner, Role, RunIntent,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{GuestId, Incarnation, MigrationId, NodeId, OperationId, Revision};
@@ -26,7 +26,7 @@ use super::{Controller, desired};
 use crate::lease::ClockBound;
 use crate::state::State;
 use crate::state::tests::commands;
-use crate::workload::{Workload, plain_drain};
+use crate::workload::Workload;
 
 const MIGRATION: MigrationId = MigrationId::from_bytes([7; 16]);
 const OPERATION: OperationId = OperationId::from_bytes([8; 16]);
@@ -74,6 +74,12 @@ impl World {
         all.filter(|one| !one.phase.is_finished())
             .cloned()
             .collect()
+    }
+
+    /// What a node is told about a guest.
+    fn told(&self, node: NodeId, guest: GuestId) -> DesiredGuest {
+        let mut guests = desired(self.state(), node).guests.into_iter();
+        guests.find(|found| found.id == guest).unwrap()
     }
 
     fn nodes(&self) -> Vec<NodeId> {
@@ -320,7 +326,7 @@ fn a_guest_that_was_stopped_stays_so() {
 fn a_node_that_is_drained_is_emptied_in_rounds() {
     let mut world = World::new(6, 18);
     let node = world.owner(world.guests()[0]);
-    world.apply(Command::Node(plain_drain(node, OPERATION)));
+    world.apply(commands::drain(node, OPERATION, false));
     let limit = world.workload.state.settings().migrations_per_node as usize;
     for _ in 0..60 {
         let commands = world.pass(1, &[]);
@@ -339,18 +345,14 @@ fn a_node_that_is_drained_is_emptied_in_rounds() {
     assert_eq!(left, drain.blockers.len(), "who is left has a reason");
     let done = matches!(drain.state, OperationState::Done { .. });
     assert_eq!(done, left == 0);
-    assert!(
-        state
-            .guests()
-            .all(|guest| guest.intent == RunIntent::Running)
-    );
+    assert!(state.guests().all(|vm| vm.intent == RunIntent::Running));
 }
 
 #[test]
 fn a_guest_whose_move_failed_waits_and_lets_others_go_first() {
     let mut world = World::new(6, 18);
     let node = world.owner(world.guests()[0]);
-    world.apply(Command::Node(plain_drain(node, OPERATION)));
+    world.apply(commands::drain(node, OPERATION, false));
     world.settle();
     let first = world.migrating();
     assert!(!first.is_empty());
@@ -370,10 +372,8 @@ fn a_guest_whose_move_failed_waits_and_lets_others_go_first() {
         world.pass(1, &[]);
     }
     let tried = world.workload.state.migrations();
-    let tried = tried
-        .filter(|migration| migration.guest == first[0].guest)
-        .count();
-    assert!(tried > 1, "after a while it is tried again");
+    let tried = tried.filter(|one| one.guest == first[0].guest);
+    assert!(tried.count() > 1, "after a while it is tried again");
 }
 
 #[test]
@@ -397,10 +397,7 @@ fn a_migration_that_can_never_finish_is_given_up() {
     let guest = world.guests()[0];
     let target = world.prepare(guest);
     world.pass(13, &[target]);
-    let phase = |world: &World| {
-        let migration = world.workload.state.migration(MIGRATION).unwrap();
-        migration.phase.clone()
-    };
+    let phase = |world: &World| world.state().migration(MIGRATION).unwrap().phase.clone();
     assert!(matches!(phase(&world), MigrationPhase::Aborted { .. }));
     // The target never becomes ready.
     let mut world = World::new(6, 6);
@@ -436,10 +433,7 @@ fn a_node_is_told_what_to_do_when_that_changes_and_not_again() {
     let other = world.nodes().into_iter().find(|id| *id != node).unwrap();
     world.apply(commands::cordon(other, ""));
     assert_eq!(world.heartbeat(node, told.revision).desired, None);
-    let outdated = |world: &World| {
-        let state = &world.workload.state;
-        world.controller.outdated(state).collect::<Vec<_>>()
-    };
+    let outdated = |world: &World| Vec::from_iter(world.controller.outdated(world.state()));
     assert_eq!(outdated(&world), []);
     world.apply(commands::stop(guest));
     assert_eq!(outdated(&world), [node]);
@@ -453,19 +447,11 @@ fn a_guest_with_a_shared_disk_has_its_lease_there_whatever_its_policy_is() {
     let mut world = World::new(3, 3);
     let guest = world.guests()[0];
     let node = world.owner(guest);
-    let pool = |world: &World| {
-        let told = desired(&world.workload.state, node);
-        let found = told.guests.into_iter().find(|found| found.id == guest);
-        found.unwrap().lease_pool
-    };
-    let first = pool(&world);
+    let first = world.told(node, guest).lease_pool;
     assert!(first.is_some());
-    world.apply(commands::set_policy(
-        guest,
-        godwit_proto::cluster::Labels::none(),
-        godwit_proto::cluster::FailoverPolicy::Never,
-    ));
-    assert_eq!(pool(&world), first);
+    let never = commands::set_policy(guest, Labels::none(), FailoverPolicy::Never);
+    world.apply(never);
+    assert_eq!(world.told(node, guest).lease_pool, first);
 }
 
 #[test]
@@ -474,13 +460,9 @@ fn the_source_is_told_of_an_open_window_when_the_target_knows_of_it() {
     let guest = world.guests()[0];
     let source = world.owner(guest);
     let target = world.prepare(guest);
-    let role = |world: &World, node| {
-        let told = desired(&world.workload.state, node);
-        let found = told.guests.into_iter().find(|found| found.id == guest);
-        found.unwrap().role
-    };
-    assert!(matches!(role(&world, source), Role::Source(_)));
-    assert!(matches!(role(&world, target), Role::Target(_)));
+
+    assert!(matches!(world.told(source, guest).role, Role::Source(_)));
+    assert!(matches!(world.told(target, guest).role, Role::Target(_)));
     let before = world.workload.state.revision();
     world.apply(commands::open_window(MIGRATION));
     world.heartbeat(target, before);

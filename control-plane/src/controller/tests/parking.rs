@@ -1,6 +1,7 @@
 //! Drains that shut down the VMs which cannot migrate.
 
-use godwit_proto::cluster::{FailoverPolicy, GuestControl};
+use godwit_proto::api::ProblemKind;
+use godwit_proto::cluster::GuestControl;
 
 use super::*;
 use crate::state::tests::replicated::{Cluster, VM, node};
@@ -34,7 +35,7 @@ fn draining(nodes: u8, runs: bool) -> World {
 
 fn should_run(world: &World) -> bool {
     assert_eq!(invariants::check(&world.workload.state), []);
-    world.workload.state.guest(VM).unwrap().intent == RunIntent::Running
+    world.guest(VM).intent == RunIntent::Running
 }
 
 #[test]
@@ -54,11 +55,7 @@ fn a_blocked_vm_is_off_from_the_operators_request_until_the_uncordon() {
         world.pass(7, &[]);
         assert!(!should_run(&world));
         if user_stops {
-            world.apply(Command::Guest(GuestCommand::StopWithin {
-                guest: VM,
-                grace_seconds: 300,
-                expected: None,
-            }));
+            world.apply(commands::stop_within(VM, 300));
         }
         if runs && !is_slow {
             assert_eq!(grace::of_stop(&world.workload.state, VM), s(7));
@@ -88,13 +85,10 @@ fn a_vm_with_a_target_is_shut_down_only_after_three_failed_migrations() {
     for _ in 0..30 {
         world.pass(1, &[]);
         assert_eq!(should_run(&world), failures < 3);
-        if let Owner::Moving(handoff) = world.workload.state.guest(VM).unwrap().ownership.owner {
+        if let Owner::Moving(handoff) = world.guest(VM).ownership.owner {
             failures += 1;
-            world.abort(
-                handoff.migration,
-                ErrorCode::TimedOut,
-                "it did not converge",
-            );
+            let text = "it did not converge";
+            world.abort(handoff.migration, ErrorCode::TimedOut, text);
         }
     }
     assert_eq!(failures, 3);
@@ -132,12 +126,7 @@ fn a_parked_vm_fails_over_if_its_node_is_lost_during_the_drain() {
 
 #[test]
 fn a_parked_vm_is_reported_while_its_drained_node_is_lost() {
-    let is_reported = |cluster: &Cluster| {
-        let state = cluster.state();
-        crate::problems::of_cluster(state, state.now(), &crate::plan::survival(state), &[])
-            .iter()
-            .any(|problem| problem.key.kind == godwit_proto::api::ProblemKind::VmDown)
-    };
+    let is_reported = |cluster: &Cluster| !cluster.problems(ProblemKind::VmDown).is_empty();
     let mut cluster = parked();
     cluster.observe(ObservedState::Stopped).unwrap();
     assert!(!is_reported(&cluster));

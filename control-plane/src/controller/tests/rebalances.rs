@@ -80,12 +80,8 @@ fn an_aborted_rebalance_records_the_migrations_that_were_running() {
     let completed = complete_all(&mut world);
     assert!((1..5).contains(&completed));
     let moves = rebalance(&world).moves.iter();
-    assert_eq!(
-        moves
-            .filter(|one| one.outcome == MoveOutcome::Migrated)
-            .count(),
-        completed
-    );
+    let migrated = moves.filter(|one| one.outcome == MoveOutcome::Migrated);
+    assert_eq!(migrated.count(), completed);
 }
 
 #[test]
@@ -114,11 +110,8 @@ fn a_rebalance_ends_when_its_target_is_lost() {
     let mut world = started();
     let target = world.nodes()[1];
     world.pass(30, &[target]);
-    assert!(
-        rebalance(&world).state.is_finished(),
-        "{:?}",
-        rebalance(&world)
-    );
+    let found = rebalance(&world);
+    assert!(found.state.is_finished(), "{found:?}");
     assert_eq!(world.workload.state.guests_on(world.nodes()[0]).count(), 5);
 }
 

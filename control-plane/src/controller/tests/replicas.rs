@@ -3,17 +3,17 @@
 use std::time::Duration;
 
 use godwit_proto::cluster::{
-    Command, FailoverPolicy, FeatureLevel, ObservedState, ReplicaChange, ResourceCommand,
-    VolumeContent, WriterReport,
+    AbortCause, Command, FailoverPolicy, FeatureLevel, ObservedState, ReplicaChange,
+    ResourceCommand, VolumeContent, WriterReport,
 };
 use godwit_proto::migrate::TimeoutAction;
 
-use crate::controller::{Controller, desired};
+use crate::controller::{Controller, Tick, desired};
 use crate::lease::ClockBound;
 use crate::plan::MAX_COPIES_PER_NODE;
 use crate::scheduler::Space;
-use crate::state::tests::commands;
 use crate::state::tests::replicated::{Cluster, VM, node, pool, usage, volume};
+use crate::state::tests::{assert_refused, commands};
 
 const DAY: u64 = 86_400;
 
@@ -35,13 +35,18 @@ impl Leader {
     fn run(&mut self, cluster: &mut Cluster, seconds: u64) {
         self.now += Duration::from_secs(seconds);
         for _ in 0..10 {
-            let (state, mut commands) = (cluster.state(), Vec::new());
+            let (now, state, commands) = (self.now, cluster.state(), Vec::new());
+            let mut tick = Tick {
+                now,
+                state,
+                commands,
+            };
             // A proposal without an effect is repeated immediately, so that it shows as a loop.
             self.controller.in_flight.settle(Duration::MAX, state);
-            self.controller
-                .end_migrations(self.now, state, &mut commands);
-            self.controller.repair(self.now, state, &mut commands);
-            self.controller.drain(self.now, state, &mut commands);
+            self.controller.end_migrations(&mut tick);
+            self.controller.repair(&mut tick);
+            self.controller.drain(&mut tick);
+            let commands = tick.commands;
             if commands.is_empty() {
                 return;
             }
@@ -206,17 +211,7 @@ fn scrubs_start_after_the_interval_one_at_a_time() {
     assert_eq!(requested(&cluster), [false, false]);
     leader.run(&mut cluster, 1);
     assert_eq!(requested(&cluster), [true, false]);
-    cluster
-        .report(
-            1,
-            WriterReport::Scrubbed {
-                count: 0,
-                repaired_bytes: 0,
-                conflict_bytes: 0,
-                digests: None,
-            },
-        )
-        .unwrap();
+    cluster.scrubbed(1, 0);
     leader.run(&mut cluster, 0);
     assert_eq!(requested(&cluster), [false, true]);
 }
@@ -322,8 +317,8 @@ fn the_scrub_of_a_verified_migration_cannot_be_canceled() {
     let mut cluster = Cluster::running(3);
     cluster.terms.verify = true;
     cluster.migrate(2).unwrap();
-    let refusal = cluster.change(1, ReplicaChange::CancelScrub).unwrap_err();
-    assert!(refusal.to_string().contains("verified for a migration"));
+    let canceled = cluster.change(1, ReplicaChange::CancelScrub);
+    assert_refused(canceled, "verified for a migration");
     assert!(cluster.open_window().is_err());
 }
 
@@ -405,10 +400,8 @@ fn a_blocked_drain_gives_the_reason_and_rarely_measures_space() {
                 .controller
                 .set_space(free.map(|free| space(cluster, &[free; 3])));
             leader.run(cluster, seconds);
-            let blockers = format!(
-                "{:?}",
-                cluster.state().drain_of(node(2)).unwrap().volume_blockers
-            );
+            let drain = cluster.state().drain_of(node(2)).unwrap();
+            let blockers = format!("{:?}", drain.volume_blockers);
             assert!(blockers.contains(reason), "{reason}: {blockers}");
             assert_eq!(leader.controller.awaits_space(), awaits_space, "{reason}");
         };
@@ -427,18 +420,14 @@ fn a_blocked_drain_gives_the_reason_and_rarely_measures_space() {
 #[test]
 fn the_death_of_a_source_neither_splits_the_volumes_of_a_vm_nor_deletes_their_copies() {
     let mut cluster = Cluster::new(2);
-    cluster.failover = godwit_proto::cluster::FailoverPolicy::Never;
+    cluster.failover = FailoverPolicy::Never;
     cluster.create_volume(1, &[1]);
     cluster.create_volume(2, &[1]);
     cluster.create_vm(&[1, 2]);
     cluster.migrate(2).unwrap();
-    cluster
-        .report(1, godwit_proto::cluster::WriterReport::Opened(1))
-        .unwrap();
+    cluster.report(1, WriterReport::Opened(1)).unwrap();
     cluster.admit(1, 2).unwrap();
-    cluster
-        .abort(godwit_proto::cluster::AbortCause::NotOpened)
-        .unwrap();
+    cluster.abort(AbortCause::NotOpened).unwrap();
     cluster.lapse(1).unwrap();
     let mut leader = Leader::of(&cluster);
     leader.settle(&mut cluster);

@@ -5,7 +5,6 @@ use godwit_proto::cluster::{Standby, StandbyChange as Change};
 use super::*;
 use crate::state::tests::replicated::{Cluster, VM, node};
 use crate::state::tests::standby::command;
-use crate::workload::plain_drain;
 
 /// A VM without disks that runs on node 1 and wants a standby.
 fn diskless(mut cluster: Cluster) -> World {
@@ -30,11 +29,8 @@ impl World {
     }
 
     fn report_standby(&mut self, from: NodeId, change: Change) {
-        self.apply(command(
-            self.standby().unwrap().epoch,
-            from.as_bytes()[0],
-            change,
-        ));
+        let epoch = self.standby().unwrap().epoch;
+        self.apply(command(epoch, from.as_bytes()[0], change));
     }
 
     fn arm_and_take_over(&mut self, standby: &Standby) {
@@ -55,7 +51,7 @@ fn a_standby_goes_to_a_suitable_node_and_leaves_a_drained_one() {
     cluster.join(3, |report| report.cpu.features.physical_bits -= 1);
     let mut world = diskless(cluster);
     assert_eq!(world.next_standby().0.node, node(5));
-    world.apply(Command::Node(plain_drain(node(5), OPERATION)));
+    world.apply(commands::drain(node(5), OPERATION, false));
     assert_eq!(world.next_standby().0.node, node(4));
 }
 
@@ -164,12 +160,8 @@ fn a_vm_boots_if_its_standby_fails_or_does_not_take_over() {
     assert_eq!(owner(&world), booted);
 
     cluster.standby(2, Change::TakeOver(1)).unwrap();
-    cluster
-        .observe(ObservedState::Failed(CodedError::new(
-            ErrorCode::Disk,
-            "cannot rewind",
-        )))
-        .unwrap();
+    let error = CodedError::new(ErrorCode::Disk, "cannot rewind");
+    cluster.observe(ObservedState::Failed(error)).unwrap();
     let mut world = World::of(cluster.workload);
     world.pass(1, &[node(1)]);
     assert_eq!(owner(&world), booted);

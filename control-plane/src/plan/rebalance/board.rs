@@ -15,7 +15,7 @@ use super::wait::Runnable;
 use super::{Proposal, Request};
 use crate::feature_level::list;
 use crate::scheduler::{Demand, Inventory, Purpose, Scheduler, Space, local_volumes};
-use crate::state::{State, VmAction};
+use crate::state::{State, VmAction, millis_between};
 
 /// How often a plan may simulate node failures for single moves. Each time costs as much as placing thousands of VMs.
 const MAX_FAILOVER_CHECKS: u32 = 24;
@@ -195,12 +195,7 @@ impl<'a> Board<'a> {
                 }
                 MigrationPhase::Aborted { .. } => continue,
             };
-            let age_s = self
-                .request
-                .now
-                .as_millis()
-                .saturating_sub(ended.as_millis())
-                / 1000;
+            let age_s = millis_between(ended, self.request.now) / 1000;
             if age_s < settings.cooldown_s.into() && !self.request.ignores_cooldown {
                 self.cooling_down.insert(migration.guest);
             }
@@ -378,13 +373,7 @@ impl<'a> Board<'a> {
         (to.low, to.high) = (to.low + vm.low, to.high + vm.high);
         to.spare_bytes -= vm.resident_bytes;
         self.hosts.extend([(vm.node, from), (target, to)]);
-        let mut moved = vm.guest.clone();
-        moved.ownership.owner = Owner::Node {
-            node: target,
-            epoch: moved.ownership.highest.next(),
-        };
-        self.inventory.remove_guest(vm.guest);
-        self.inventory.add_guest(&moved);
+        let moved = self.inventory.reassign(Some(vm.guest), vm.guest, target);
         self.moved.insert(moved.id, moved);
         detail.truncate(detail.floor_char_boundary(limits::MAX_MOVE_DETAIL_BYTES));
         let is_measured = from.is_measured && to.is_measured;

@@ -4,15 +4,13 @@ use godwit_proto::cluster::{MoveOutcome, Rebalance, RebalanceCommand, RebalanceM
 use godwit_proto::id::{NodeId, Timestamp};
 
 use super::Loads;
-use crate::state::State;
+use crate::state::{State, millis_between};
 
 /// The rebalances whose gains can be measured now: the last window began after their end, and not long after.
 pub fn awaits_gains(state: &State, now: Timestamp) -> impl Iterator<Item = &Rebalance> {
     let window_ms = u64::from(state.settings().rebalance.window_s) * 1000;
     state.objects::<Rebalance>().filter(move |rebalance| {
-        let age_ms = rebalance
-            .ended()
-            .map(|at| now.as_millis().saturating_sub(at.as_millis()));
+        let age_ms = rebalance.ended().map(|at| millis_between(at, now));
         age_ms.is_some_and(|age_ms| (window_ms..3 * window_ms).contains(&age_ms))
             && migrated(rebalance).any(|one| one.wait_before.is_some() && one.actual_gain.is_none())
     })

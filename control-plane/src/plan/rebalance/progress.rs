@@ -9,7 +9,7 @@ use godwit_proto::migrate::Terms;
 
 use super::super::Draft;
 use super::super::drain::{is_only_busy, moves, owned_by};
-use crate::scheduler::{Space, has_local_volumes};
+use crate::scheduler::{Rejection, Space, has_local_volumes};
 use crate::state::{State, VmAction, rebalance_migration_id};
 
 /// One round of a rebalance.
@@ -104,11 +104,8 @@ fn check<'a>(
         None => Ok(draft.may_migrate_from(one.source).then_some(guest)),
         Some(rejections) if !is_first || is_only_busy(&rejections) => Ok(None),
         Some(rejections) => {
-            let reasons: Vec<String> = rejections.iter().map(ToString::to_string).collect();
-            Err(format!(
-                "the target cannot take the VM: {}",
-                reasons.join(", ")
-            ))
+            let reasons = Rejection::join(&rejections);
+            Err(format!("the target cannot take the VM: {reasons}"))
         }
     }
 }

@@ -8,16 +8,15 @@ use std::f64::consts::TAU;
 
 use godwit_proto::api::{GuestLoad, HostLoad};
 use godwit_proto::cluster::{
-    ClusterCommand, Command, Desired, Guest, MigrationCommand, MigrationReason, RebalanceCommand,
-    RebalanceMode, RebalanceSettings,
+    Command, Guest, MigrationCommand, RebalanceCommand, RebalanceMode, RebalanceSettings,
 };
 use godwit_proto::id::{GuestId, MigrationId, NodeId, RebalanceId, RuleId, Timestamp};
-use godwit_proto::migrate::Terms;
 
 use super::wait::Runnable;
 use super::{CopyRates, Loads, Request, automatic_request, plan, round};
+use crate::commands;
 use crate::scheduler::{Demand, Purpose, Scheduler, Space};
-use crate::state::State;
+use crate::state::{State, millis_between};
 use crate::workload::{Random, Size, Workload};
 
 /// A third of the default window.
@@ -133,14 +132,7 @@ impl Simulation {
             per_hour: (4 * size.nodes).min(1000),
             ..RebalanceSettings::default()
         };
-        let settings = Desired {
-            rebalance: Some(rebalance),
-            ..workload.state.settings().unchanged()
-        };
-        let configure = Command::Cluster(ClusterCommand::Configure {
-            settings,
-            expected: None,
-        });
+        let configure = commands::configure(&workload.state, |it| it.rebalance = Some(rebalance));
         workload.apply(configure).expect("the settings are valid");
         let (state, mut random) = (&workload.state, Random::new(!seed));
         let running = state
@@ -149,11 +141,7 @@ impl Simulation {
         let mut vms: BTreeMap<_, _> = running
             .map(|guest| (guest.id, Vm::new(guest, &mut random)))
             .collect();
-        let cpus: f64 = state
-            .nodes()
-            .map(|node| f64::from(node.capacity.cpus))
-            .sum();
-        let target = cpus
+        let target = all_cpus(state)
             * match pattern {
                 Pattern::Steady => 0.8,
                 Pattern::Daily => 0.72,
@@ -226,10 +214,7 @@ impl Simulation {
             all = all + Runnable::of(vm.vcpus, vm.demand[slot]);
         }
         let state = &self.workload.state;
-        let all_cpus: f64 = state
-            .nodes()
-            .map(|node| f64::from(node.capacity.cpus))
-            .sum();
+        let all_cpus = all_cpus(state);
         for node in state.nodes() {
             let cpus = f64::from(node.capacity.cpus);
             let vms = state.guests_on(node.id).map(|guest| &self.vms[&guest.id]);
@@ -309,7 +294,7 @@ impl Simulation {
                 "the plan cannot be carried out: {round:?}"
             );
             for (guest, prepare) in round.start {
-                self.migrate(guest, prepare);
+                self.migrate(guest, Command::Migration(prepare));
             }
         }
         self.outcome.violations += u32::from(
@@ -371,37 +356,23 @@ impl Simulation {
             };
             nodes[last].1 -= cpus;
             nodes[index].1 += cpus;
-            let prepare = MigrationCommand::Prepare {
-                migration: MigrationId::from_bytes(
-                    u128::from(self.outcome.migrations).to_be_bytes(),
-                ),
-                guest,
-                target: nodes[index].0,
-                reason: MigrationReason::Asked,
-                terms: Terms::default(),
-                expected: None,
-            };
-            self.migrate(guest, prepare);
+            let id = MigrationId::from_bytes(u128::from(self.outcome.migrations).to_be_bytes());
+            self.migrate(guest, commands::prepare(id, guest, nodes[index].0));
         }
     }
 
-    fn migrate(&mut self, id: GuestId, prepare: MigrationCommand) {
-        self.apply(Command::Migration(prepare));
-        let guest = self.workload.state.guest(id).expect("the VM exists");
-        let found = self
-            .workload
-            .state
-            .migration_of(guest)
-            .expect("it has just started");
+    fn migrate(&mut self, id: GuestId, prepare: Command) {
+        self.apply(prepare);
+        let state = &self.workload.state;
+        let guest = state.guest(id).expect("the VM exists");
+        let found = state.migration_of(guest).expect("it has just started");
         let (migration, epoch, source, target) =
             (found.id, found.successor, found.source, found.target);
         for node in [source, target] {
             *self.overhead.entry(node).or_default() +=
                 resident_bytes(guest) as f64 / RATES.memory / STEP_S as f64;
         }
-        self.apply(Command::Migration(MigrationCommand::OpenWindow {
-            migration,
-        }));
+        self.apply(commands::open_window(migration));
         self.apply(Command::Migration(MigrationCommand::Complete {
             migration,
             epoch,
@@ -418,10 +389,7 @@ impl Simulation {
     }
 
     fn apply(&mut self, command: Command) {
-        let later = self
-            .now()
-            .as_millis()
-            .saturating_sub(self.workload.state.now().as_millis());
+        let later = millis_between(self.workload.state.now(), self.now());
         if let Err(refusal) = self.workload.apply_after(later, command) {
             panic!("a command of the simulation was rejected: {refusal}");
         }
@@ -452,6 +420,11 @@ impl Vm {
             is_complete: self.left.is_none_or(|(moved, _)| step - moved >= 3),
         }
     }
+}
+
+fn all_cpus(state: &State) -> f64 {
+    let nodes = state.nodes();
+    nodes.map(|node| f64::from(node.capacity.cpus)).sum()
 }
 
 const fn resident_bytes(guest: &Guest) -> u64 {

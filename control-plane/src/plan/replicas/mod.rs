@@ -18,7 +18,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{GuestId, NodeId, VolumeId};
 
 use crate::scheduler::{LocalVolume, Purpose, Space};
-use crate::state::State;
+use crate::state::{State, millis_between};
 use crate::volumes::{is_needed_as_base, later_versions, replicas_of, shares_blocks};
 use selection::Load;
 
@@ -373,10 +373,7 @@ impl Planner<'_> {
             .filter(|one| state.drain_moving_replicas(one.node).is_none())
             .count();
         let wanted = volume.replication.as_ref().map_or(1, |found| found.wanted);
-        let waited_ms = state
-            .now()
-            .as_millis()
-            .saturating_sub(drain.meta.created.as_millis());
+        let waited_ms = millis_between(drain.meta.created, state.now());
         guest.is_some_and(|guest| state.migration_of(guest).is_some())
             || staying < usize::from(wanted) && waited_ms < SEED_WAIT_MS
     }

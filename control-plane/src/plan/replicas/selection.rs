@@ -14,7 +14,7 @@ use super::{Group, Member, Planner, replica_fault, replica_on};
 use crate::health;
 use crate::plan::standby::standby_demand;
 use crate::scheduler::{Amount, Demand, LocalVolume, Purpose, Rejection, check, check_node};
-use crate::state::{State, as_restarted};
+use crate::state::{State, as_restarted, millis_between};
 use crate::volumes::{relatives, replicas_of, shares_blocks};
 
 /// The most nodes whose rejections an error lists.
@@ -427,7 +427,7 @@ const fn is_permanent(rejection: &Rejection) -> bool {
 }
 
 fn is_recent(state: &State, time: Timestamp) -> bool {
-    state.now().as_millis().saturating_sub(time.as_millis()) < RECENT_MS
+    millis_between(time, state.now()) < RECENT_MS
 }
 
 fn no_node((volume, replication): Member<'_>, rejected: &[(&Node, Rejection)]) -> CodedError {

@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use godwit_proto::cluster::{
-    DrainPlan, DrainWay, OperationState, PlannedMove, RollNode, RollStep as Step, Scheduling,
-};
+use godwit_proto::cluster::{DrainWay, OperationState, RollNode, RollStep as Step, Scheduling};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{NodeId, OperationId};
 use godwit_proto::migrate::Terms;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::{Outcome, Round, Timer, with_causes};
+use crate::commands;
 use crate::plan::{Return, call_home, check_room_to_drain, evacuate, returns, survival};
+use crate::scheduler::Rejection;
 
 /// The reason that a node shows between its cordon and its drain.
 pub const CORDON_REASON: &str = "rolling maintenance";
@@ -156,27 +156,12 @@ impl Round<'_> {
             return self.advance(node, Step::Draining, None);
         }
         self.check_capacity(node.id)?;
-        let moves = evacuate(self.state, &self.facts.space, node.id, false)
-            .moves
-            .into_iter();
-        let moves = moves.filter(|one| !one.offline).map(|one| PlannedMove {
-            guest: one.guest,
-            target: one.target,
-            epoch: None,
-            departure: None,
-        });
+        let moves = evacuate(self.state, &self.facts.space, node.id, false).moves;
+        let live = moves.iter().filter(|one| !one.offline);
         let seed = format!("{} {} {}", self.roll.id, node.id, self.roll.meta.revision);
-        let plan = DrainPlan {
-            node: node.id,
-            operation: OperationId::from_bytes(xxh3_128(seed.as_bytes()).to_be_bytes()),
-            way: DrainWay::Out,
-            terms: Terms {
-                retain_ms: Some(RETAIN_MS),
-                ..Terms::default()
-            },
-            parallel: None,
-            moves: moves.collect(),
-        };
+        let id = OperationId::from_bytes(xxh3_128(seed.as_bytes()).to_be_bytes());
+        let mut plan = commands::drain_plan(node.id, id, live.map(|one| (one.guest, one.target)));
+        plan.terms.retain_ms = Some(RETAIN_MS);
         self.advance(node, Step::Draining, Some(plan))
     }
 
@@ -351,8 +336,8 @@ impl Round<'_> {
                 Return::Home | Return::Elsewhere => {}
                 Return::Moving | Return::Waiting => coming += 1,
                 Return::Held(reasons) => {
-                    let reasons: Vec<_> = reasons.iter().map(ToString::to_string).collect();
-                    held.push(format!("{}: {}", self.vm_name(guest), reasons.join(", ")));
+                    let reasons = Rejection::join(&reasons);
+                    held.push(format!("{}: {reasons}", self.vm_name(guest)));
                 }
             }
         }

@@ -4,12 +4,12 @@ use godwit_proto::cluster::{
     DriverReport, FeatureLevel, GuestControl, HostCommand, NodeCommand, ObservedState,
     OperationRecord, OperationType, RollOptions, Scheduling, VmUpgradeStep,
 };
-use godwit_proto::id::Timestamp;
 
 use super::*;
 use crate::plan::rebalance::ROLL_LABEL;
 use crate::plan::{Return, returns};
 use crate::state::Cancellation;
+use crate::state::tests::assert_refused;
 use crate::state::tests::replicated::{Cluster, node};
 
 const ROLL: OperationId = OperationId::from_bytes([9; 16]);
@@ -58,15 +58,13 @@ impl World {
         let (cluster, mut facts) = (Cluster::running(3), Facts::default());
         for id in (1..=3).map(node) {
             facts.group.voters.push((id, None));
-            facts.hosts.insert(
-                id,
-                Host {
-                    boot: Some(0),
-                    is_outdated: true,
-                    outdated_vms: [cluster.vm().id].into(),
-                    ..Host::default()
-                },
-            );
+            let host = Host {
+                boot: Some(0),
+                is_outdated: true,
+                outdated_vms: [cluster.vm().id].into(),
+                ..Host::default()
+            };
+            facts.hosts.insert(id, host);
         }
         Self {
             id: ROLL,
@@ -81,9 +79,7 @@ impl World {
 
     fn rolling() -> Self {
         let mut world = Self::new();
-        world
-            .change(RollChange::Start(options(1, true), batches()))
-            .unwrap();
+        world.start(options(1, true));
         world
     }
 
@@ -97,8 +93,30 @@ impl World {
             timeout_s: 30,
             ..RollOptions::default()
         };
-        world.change(RollChange::Start(options, batches())).unwrap();
+        world.start(options);
         world
+    }
+
+    /// No command reboots a host, and no restart replaces a daemon.
+    fn without_reboots(mut self) -> Self {
+        self.hosts_reboot = false;
+        self
+    }
+
+    fn start(&mut self, options: RollOptions) {
+        self.change(RollChange::Start(options, batches())).unwrap();
+    }
+
+    fn resume(&mut self, options: RollOptions) {
+        self.change(RollChange::Resume(options, batches())).unwrap();
+    }
+
+    fn state(&self) -> &State {
+        self.cluster.state()
+    }
+
+    fn actions(&mut self) -> Vec<Action> {
+        next(self.cluster.state(), &self.facts, &mut self.memory)
     }
 
     fn change(&mut self, change: RollChange) -> Result<(), ErrorCode> {
@@ -113,11 +131,11 @@ impl World {
     }
 
     fn roll(&self) -> &Roll {
-        self.cluster.state().object(self.id).unwrap()
+        self.state().object(self.id).unwrap()
     }
 
     fn record(&self) -> &OperationRecord {
-        self.cluster.state().object(self.id).unwrap()
+        self.state().object(self.id).unwrap()
     }
 
     fn step(&self) -> RollStep {
@@ -125,17 +143,12 @@ impl World {
     }
 
     fn waits_for(&self) -> String {
-        self.cluster
-            .state()
-            .progress(self.record())
-            .unwrap()
-            .waits_for
-            .join("; ")
+        let progress = self.state().progress(self.record());
+        progress.unwrap().waits_for.join("; ")
     }
 
     fn are_all_open(&self) -> bool {
-        self.cluster
-            .state()
+        self.state()
             .nodes()
             .all(|node| node.scheduling == Scheduling::Enabled)
     }
@@ -146,17 +159,13 @@ impl World {
         if self.has_driver
             && let Some(report) = self.drive()
         {
-            for _ in 0..2 {
-                self.change(RollChange::Driver(
-                    self.roll().options.driver,
-                    report.clone(),
-                ))
-                .unwrap();
-            }
+            let change = RollChange::Driver(self.roll().options.driver, report);
+            self.change(change.clone()).unwrap();
+            self.change(change).unwrap();
             return;
         }
         self.migrate();
-        for action in next(self.cluster.state(), &self.facts, &mut self.memory) {
+        for action in self.actions() {
             match action {
                 Action::Propose(command) => {
                     self.cluster.apply((*command).clone()).unwrap();
@@ -173,13 +182,9 @@ impl World {
     }
 
     fn drive(&mut self) -> Option<DriverReport> {
-        let &RollNode {
-            id,
-            step,
-            commands_done: index,
-            ..
-        } = self.roll().batch().next()?;
-        Some(match step {
+        let first = self.roll().batch().next()?;
+        let (id, index) = (first.id, first.commands_done);
+        Some(match first.step {
             RollStep::Pending => DriverReport::RequestDrain(id),
             RollStep::Drained => DriverReport::RequestCommand(id, index),
             RollStep::CommandGranted => {
@@ -259,8 +264,7 @@ impl World {
     }
 
     fn children(&self, kind: OperationType) -> usize {
-        self.cluster
-            .state()
+        self.state()
             .objects::<OperationRecord>()
             .filter(|record| (record.kind, record.parent) == (kind, Some(ROLL)))
             .count()
@@ -273,9 +277,7 @@ fn a_roll_runs_each_command_once_with_a_new_leader_or_driver_at_any_step() {
         World::rolling().at_each_step(|mut world| {
             world.memory = Memory::default();
             if resumes {
-                world
-                    .change(RollChange::Resume(options(2, true), batches()))
-                    .unwrap();
+                world.resume(options(2, true));
                 assert_eq!(
                     world.change(RollChange::Driver(1, DriverReport::RequestDrain(node(1)))),
                     Err(ErrorCode::Conflict)
@@ -283,7 +285,7 @@ fn a_roll_runs_each_command_once_with_a_new_leader_or_driver_at_any_step() {
             }
             assert_eq!(world.finish(), None);
             assert_eq!(world.maintained, [1, 1, 2, 2, 3, 3].map(node));
-            assert_eq!(world.cluster.state().guests_on(node(1)).count(), 1);
+            assert_eq!(world.state().guests_on(node(1)).count(), 1);
             assert_eq!(world.children(OperationType::Drain), 3);
             assert!(world.are_all_open() && world.record().ended.is_some());
         });
@@ -294,9 +296,8 @@ fn a_roll_runs_each_command_once_with_a_new_leader_or_driver_at_any_step() {
 fn no_step_of_a_roll_or_an_upgrade_follows_its_cancellation() {
     for world in [World::rolling(), World::upgrading()] {
         world.at_each_step(|mut world| {
-            let late = next(world.cluster.state(), &world.facts, &mut world.memory);
-            let Ok(Cancellation::Command(cancel)) =
-                world.cluster.state().cancellation(world.record())
+            let late = world.actions();
+            let Ok(Cancellation::Command(cancel)) = world.state().cancellation(world.record())
             else {
                 panic!("it cannot be canceled");
             };
@@ -306,15 +307,12 @@ fn no_step_of_a_roll_or_an_upgrade_follows_its_cancellation() {
                     world.cluster.apply(*command).unwrap_err();
                 }
             }
-            assert_eq!(
-                next(world.cluster.state(), &world.facts, &mut world.memory),
-                []
-            );
+            assert_eq!(world.actions(), []);
             assert_eq!(
                 world.record().error.as_ref().unwrap().code(),
                 ErrorCode::Cancelled
             );
-            assert_eq!(world.cluster.state().roll_label(node(3)), None);
+            assert_eq!(world.state().roll_label(node(3)), None);
         });
     }
 }
@@ -324,7 +322,7 @@ fn without_its_driver_a_roll_restores_the_maintained_node_and_drains_no_other() 
     let mut world = World::rolling();
     world.reach(RollStep::Rebooting);
     assert_eq!(
-        world.cluster.state().roll_label(node(1)).unwrap(),
+        world.state().roll_label(node(1)).unwrap(),
         "00000001.command-2-2-0"
     );
     world.has_driver = false;
@@ -335,15 +333,8 @@ fn without_its_driver_a_roll_restores_the_maintained_node_and_drains_no_other() 
         "node n2 is still waiting after 200 s"
     );
     assert!(world.are_all_open());
-    assert_eq!(
-        world
-            .cluster
-            .state()
-            .progress(world.record())
-            .unwrap()
-            .phase,
-        "stopped"
-    );
+    let progress = world.state().progress(world.record());
+    assert_eq!(progress.unwrap().phase, "stopped");
 }
 
 #[test]
@@ -376,10 +367,7 @@ fn the_leader_allows_no_drain_and_no_command_that_risks_the_quorum_or_a_last_rep
 
 #[test]
 fn an_outage_with_the_same_boot_id_holds_a_roll_up_but_not_forever() {
-    let mut world = World {
-        hosts_reboot: false,
-        ..World::rolling()
-    };
+    let mut world = World::rolling().without_reboots();
     world.reach(RollStep::Rebooting);
     assert_eq!(
         world.clone().finish().unwrap(),
@@ -392,9 +380,7 @@ fn an_outage_with_the_same_boot_id_holds_a_roll_up_but_not_forever() {
     world.pass(100);
     assert!(world.waits_for().contains("same boot ID"));
     world.clone().reach(RollStep::Done);
-    world
-        .change(RollChange::Resume(options(2, false), batches()))
-        .unwrap();
+    world.resume(options(2, false));
     assert_eq!(world.step(), RollStep::Returning);
 }
 
@@ -404,9 +390,7 @@ fn a_roll_is_resumed_at_a_command_only_after_the_same_earlier_ones() {
         let (mut world, mut options) = (World::rolling(), options(2, true));
         world.until(|world| world.roll().nodes[0].commands_done == 1);
         options.commands[changed].digest = 7;
-        world
-            .change(RollChange::Resume(options, batches()))
-            .unwrap();
+        world.resume(options);
         assert_eq!(world.roll().nodes[0].commands_done, done);
     }
 }
@@ -429,33 +413,18 @@ fn rolls_upgrades_and_label_rolls_exclude_each_other() {
     world.cluster.apply(label).unwrap();
     assert_eq!(world.change(start()), Err(ErrorCode::InUse));
     let old = Cluster::at_level(3, FeatureLevel::COMMITTED);
-    assert!(
-        crate::feature_level::requirement(
-            old.state(),
-            &Command::Roll(RollCommand {
-                roll: ROLL,
-                change: start()
-            })
-        )
-        .is_some()
-    );
+    let (roll, change) = (ROLL, start());
+    let command = Command::Roll(RollCommand { roll, change });
+    assert!(crate::feature_level::requirement(old.state(), &command).is_some());
 }
 
 #[test]
 fn a_roll_continues_without_a_removed_node_and_ends_with_a_recovery() {
     let mut world = World::rolling();
     world.until(|world| world.roll().nodes[2].step == RollStep::Rebooting);
-    let mut recovered = world.cluster.state().clone();
-    recovered
-        .recover(&[node(2)].into(), false, Timestamp::from_millis(1))
-        .unwrap();
-    assert!(
-        recovered
-            .object::<OperationRecord>(ROLL)
-            .unwrap()
-            .error
-            .is_some()
-    );
+    let recovered = world.cluster.recovered(&[2], 1);
+    let record: &OperationRecord = recovered.object(ROLL).unwrap();
+    assert!(record.error.is_some());
     world.cluster.remove(3, false).unwrap();
     assert!(world.record().ended.is_some() && world.record().error.is_none());
 }
@@ -480,10 +449,7 @@ fn an_upgrade_ends_at_a_missing_voter_a_rejected_binary_or_a_harmed_vm() {
     world.facts.hosts.remove(&node(3));
     assert!(world.finish().is_some() && world.maintained.is_empty());
 
-    let mut world = World {
-        hosts_reboot: false,
-        ..World::upgrading()
-    };
+    let mut world = World::upgrading().without_reboots();
     world.until(|world| !world.maintained.is_empty());
     world
         .memory
@@ -496,13 +462,8 @@ fn an_upgrade_ends_at_a_missing_voter_a_rejected_binary_or_a_harmed_vm() {
     let mut world = World::upgrading();
     world.until(|world| !world.roll().vms.is_empty());
     world.tick();
-    world
-        .cluster
-        .observe(ObservedState::Failed(CodedError::new(
-            ErrorCode::GuestCrashed,
-            "crashed",
-        )))
-        .unwrap();
+    let crash = CodedError::new(ErrorCode::GuestCrashed, "crashed");
+    world.cluster.observe(ObservedState::Failed(crash)).unwrap();
     assert!(
         world.finish().unwrap().contains("did not keep running") && world.record().ended.is_some()
     );
@@ -512,21 +473,18 @@ fn an_upgrade_ends_at_a_missing_voter_a_rejected_binary_or_a_harmed_vm() {
 fn a_grant_is_rejected_if_the_other_replica_was_lost_after_the_decision() {
     let mut world = World::rolling();
     world.reach(RollStep::CommandRequested);
-    let Some(Action::Propose(grant)) =
-        next(world.cluster.state(), &world.facts, &mut world.memory).pop()
-    else {
+    let Some(Action::Propose(grant)) = world.actions().pop() else {
         panic!("the command is not granted");
     };
     world.cluster.lapse(2).unwrap();
-    let refusal = world.cluster.apply(*grant).unwrap_err();
-    assert!(refusal.to_string().contains("no in-sync replica"));
+    assert_refused(world.cluster.apply(*grant), "no in-sync replica");
 }
 
 #[test]
 fn a_new_roll_waits_for_the_command_of_an_aborted_one() {
     let waits = |world: &mut World| {
         world.pass(5);
-        let roll = world.cluster.state().active_roll().unwrap();
+        let roll = world.state().active_roll().unwrap();
         roll.waits_for.join("; ").contains("may still stop node n1")
     };
     let steps = [RollStep::CommandGranted, RollStep::Rebooting];
@@ -534,15 +492,10 @@ fn a_new_roll_waits_for_the_command_of_an_aborted_one() {
         .into_iter()
         .flat_map(|step| [(step, false), (step, true)])
     {
-        let mut world = World {
-            hosts_reboot: false,
-            ..World::rolling()
-        };
+        let mut world = World::rolling().without_reboots();
         world.reach(step);
         if resumes {
-            world
-                .change(RollChange::Resume(other_command(), batches()))
-                .unwrap();
+            world.resume(other_command());
         }
         world.change(RollChange::Abort).unwrap();
         world.has_driver = false;
@@ -565,21 +518,14 @@ fn a_new_roll_waits_for_the_command_of_an_aborted_one() {
 fn a_node_is_not_restored_before_the_reboot_of_a_resumed_or_aborted_roll() {
     for step in [RollStep::CommandGranted, RollStep::Rebooting] {
         for aborts in [false, true] {
-            let mut world = World {
-                hosts_reboot: false,
-                ..World::rolling()
-            };
+            let mut world = World::rolling().without_reboots();
             world.until(|world| world.roll().nodes[0].commands_done == 1);
             world.reach(step);
-            world
-                .change(RollChange::Resume(other_command(), batches()))
-                .unwrap();
+            world.resume(other_command());
             if aborts {
                 world.change(RollChange::Abort).unwrap();
                 world.id = OperationId::from_bytes([0xab; 16]);
-                world
-                    .change(RollChange::Start(other_command(), batches()))
-                    .unwrap();
+                world.start(other_command());
                 world.until(|world| world.waits_for().contains("node n1 is cordoned"));
                 assert!(!world.are_all_open());
                 continue;

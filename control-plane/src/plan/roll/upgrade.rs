@@ -12,7 +12,7 @@ use godwit_proto::id::GuestId;
 
 use super::{Action, Outcome, Round, Timer};
 use crate::feature_level::list;
-use crate::state::upgrade_migration_id;
+use crate::state::{is_active, upgrade_migration_id};
 
 /// How long the leader may take to raise the feature level.
 pub const LEVEL_TIMEOUT: Duration = Duration::from_secs(15);
@@ -87,10 +87,7 @@ impl Round<'_> {
         let outdated = state.guests().filter(|guest| {
             reached.len() < limits::MAX_GUESTS
                 && !reached.contains(&guest.id)
-                && matches!(
-                    guest.observed.state,
-                    ObservedState::Running | ObservedState::Paused
-                )
+                && is_active(&guest.observed.state)
                 && guest
                     .ownership
                     .hosts()

@@ -3,14 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use godwit_proto::cluster::{
-    ClusterCommand, Command, DrainPlan, DrainWay, MigrationCommand, MigrationReason, NodeCommand,
-    ObservedState, Owner, PlannedMove, Scheduling,
+    ClusterCommand, Command, DrainPlan, MigrationReason, NodeCommand, ObservedState, Owner,
+    Scheduling,
 };
-use godwit_proto::id::{GuestId, MigrationId, NodeId, OperationId};
+use godwit_proto::id::{GuestId, MigrationId, NodeId};
 use godwit_proto::migrate::Terms;
 use proptest::prelude::*;
 
-use super::{SMALL, busiest, lapse};
+use super::{DRAIN, SMALL, lapse, with_busiest};
 use crate::invariants;
 use crate::plan::{Evacuation, Return, Step, drain_round, survival};
 use crate::plan::{call_home, evacuate, fail_over, return_home, returns};
@@ -19,23 +19,9 @@ use crate::state::State;
 use crate::state::tests::commands;
 use crate::workload::Workload;
 
-const DRAIN: OperationId = OperationId::from_bytes([1; 16]);
-
 fn begin(workload: &mut Workload, node: NodeId, planned: &Evacuation) {
-    let moves = planned.moves.iter().map(|one| PlannedMove {
-        guest: one.guest,
-        target: one.target,
-        epoch: None,
-        departure: None,
-    });
-    let plan = DrainPlan {
-        node,
-        operation: DRAIN,
-        way: DrainWay::Out,
-        terms: Terms::default(),
-        parallel: None,
-        moves: moves.collect(),
-    };
+    let moves = planned.moves.iter().map(|one| (one.guest, one.target));
+    let plan = commands::drain_plan(node, DRAIN, moves);
     let begin = Command::Node(NodeCommand::Drain {
         node,
         operation: DRAIN,
@@ -48,18 +34,22 @@ fn begin(workload: &mut Workload, node: NodeId, planned: &Evacuation) {
     workload.apply(begin).unwrap();
 }
 
+/// A cluster in which the planned drain of the busiest node has begun.
+fn begun(seed: u64) -> (Workload, NodeId, Evacuation) {
+    let (mut workload, node) = with_busiest(seed);
+    let planned = evacuate(&workload.state, &Space::default(), node, false);
+    begin(&mut workload, node, &planned);
+    (workload, node, planned)
+}
+
 /// Moves a guest from beginning to end.
 fn carry_out(workload: &mut Workload, step: Step, number: &mut u32) {
     *number += 1;
     assert!(*number < 1000, "it comes to an end");
-    let mut bytes = [0; 16];
-    bytes[..4].copy_from_slice(&number.to_le_bytes());
-    let migration = MigrationId::from_bytes(bytes);
+    let migration = MigrationId::from_bytes(u128::from(*number).to_le_bytes());
     let prepare = step.to_migration(migration, MigrationReason::Drain(DRAIN), Terms::default());
     workload.apply(Command::Migration(prepare)).unwrap();
-    workload.hand_over(migration);
-    let arrived = MigrationCommand::MemoryArrived { migration };
-    workload.apply(Command::Migration(arrived)).unwrap();
+    workload.migrate(migration);
     workload.report(step.guest, ObservedState::Running).unwrap();
 }
 
@@ -79,13 +69,8 @@ fn drain_all(workload: &mut Workload, node: NodeId) -> BTreeMap<GuestId, NodeId>
     let (mut went, mut number) = (BTreeMap::new(), 0);
     loop {
         let planned = workload.state.plan_of(DRAIN);
-        let round = drain_round(
-            &workload.state,
-            &Space::default(),
-            node,
-            planned,
-            &BTreeSet::new(),
-        );
+        let (space, later) = (Space::default(), BTreeSet::new());
+        let round = drain_round(&workload.state, &space, node, planned, &later);
         let is_over = round.plan.steps.is_empty() && round.changed.is_none();
         if let Some(plan) = round.changed {
             change_plan(workload, plan);
@@ -112,8 +97,7 @@ proptest! {
 
     #[test]
     fn what_a_drain_does_is_what_its_plan_says(seed in any::<u64>()) {
-        let mut workload = Workload::full(SMALL, seed);
-        let node = busiest(&workload.state);
+        let (mut workload, node) = with_busiest(seed);
         let planned = evacuate(&workload.state, &Space::default(), node, true);
         prop_assert!(planned.moves.iter().all(|one| !one.reason.is_empty()));
         begin(&mut workload, node, &planned);
@@ -141,10 +125,7 @@ proptest! {
 
     #[test]
     fn what_the_cluster_could_lose_after_a_drain_is_foretold_too(seed in any::<u64>()) {
-        let mut workload = Workload::full(SMALL, seed);
-        let node = busiest(&workload.state);
-        let planned = evacuate(&workload.state, &Space::default(), node, false);
-        begin(&mut workload, node, &planned);
+        let (mut workload, node, planned) = begun(seed);
         drain_all(&mut workload, node);
         // A node that could not be emptied can still be lost.
         if planned.blocked.is_empty() {
@@ -156,10 +137,7 @@ proptest! {
 
     #[test]
     fn guests_of_a_drained_node_come_home(seed in any::<u64>()) {
-        let mut workload = Workload::full(SMALL, seed);
-        let node = busiest(&workload.state);
-        let planned = evacuate(&workload.state, &Space::default(), node, false);
-        begin(&mut workload, node, &planned);
+        let (mut workload, node, _) = begun(seed);
         let went = drain_all(&mut workload, node);
         prop_assume!(went.len() > 1);
         // This one stops meanwhile, and the drain leaves it alone.
@@ -167,8 +145,7 @@ proptest! {
         workload.report(gone, ObservedState::Stopped).unwrap();
         let plan = call_home(&workload.state, node, Terms::default()).unwrap();
         prop_assert_eq!(plan.moves.len(), went.len() - 1);
-        let uncordon = Command::Node(NodeCommand::Uncordon { node, plan: Some(Box::new(plan.clone())) });
-        workload.apply(uncordon).unwrap();
+        workload.apply(commands::restore(plan.clone())).unwrap();
         let mut number = 500;
         loop {
             let round = return_home(&workload.state, &Space::default(), &plan, |_| true);
@@ -192,10 +169,7 @@ proptest! {
 
 #[test]
 fn a_guest_that_its_planned_node_refuses_gets_another_with_the_reason() {
-    let mut workload = Workload::full(SMALL, 4);
-    let node = busiest(&workload.state);
-    let planned = evacuate(&workload.state, &Space::default(), node, false);
-    begin(&mut workload, node, &planned);
+    let (mut workload, node, planned) = begun(4);
     let refusing = planned.moves[0].target;
     let cordon = commands::cordon(refusing, "a disk smells");
     workload.apply(cordon).unwrap();
@@ -211,19 +185,12 @@ fn a_guest_that_its_planned_node_refuses_gets_another_with_the_reason() {
 
 #[test]
 fn a_cordon_ends_the_way_home_and_a_snapshot_keeps_the_plan() {
-    let mut workload = Workload::full(SMALL, 4);
-    let node = busiest(&workload.state);
-    let planned = evacuate(&workload.state, &Space::default(), node, false);
-    begin(&mut workload, node, &planned);
+    let (mut workload, node, _) = begun(4);
     drain_all(&mut workload, node);
     let restored = crate::state::tests::restored(&workload.state);
     assert_eq!(restored.drain_plan(node), workload.state.drain_plan(node));
     let plan = call_home(&workload.state, node, Terms::default()).unwrap();
-    let uncordon = Command::Node(NodeCommand::Uncordon {
-        node,
-        plan: Some(Box::new(plan)),
-    });
-    workload.apply(uncordon).unwrap();
+    workload.apply(commands::restore(plan)).unwrap();
     assert_eq!(
         workload.state.node(node).unwrap().scheduling,
         Scheduling::Enabled
@@ -235,18 +202,13 @@ fn a_cordon_ends_the_way_home_and_a_snapshot_keeps_the_plan() {
 
 #[test]
 fn an_upgrade_in_place_changes_neither_a_drain_plan_nor_a_restore() {
-    let mut workload = Workload::full(SMALL, 4);
-    let node = busiest(&workload.state);
+    let (mut workload, node) = with_busiest(4);
     let planned = evacuate(&workload.state, &Space::default(), node, false);
     let guest = planned.moves[0].guest;
     let upgrade = |workload: &mut Workload, number, check: &dyn Fn(&State)| {
         let migration = MigrationId::from_bytes([number; 16]);
-        workload
-            .apply(Command::Migration(MigrationCommand::PrepareInPlace {
-                migration,
-                guest,
-            }))
-            .unwrap();
+        let prepare = commands::prepare_in_place(migration, guest);
+        workload.apply(prepare).unwrap();
         check(&workload.state);
         workload.hand_over(migration);
         check(&workload.state);
@@ -261,10 +223,8 @@ fn an_upgrade_in_place_changes_neither_a_drain_plan_nor_a_restore() {
     });
     begin(&mut workload, node, &planned);
     drain_all(&mut workload, node);
-    let plan = call_home(&workload.state, node, Terms::default()).map(Box::new);
-    workload
-        .apply(Command::Node(NodeCommand::Uncordon { node, plan }))
-        .unwrap();
+    let plan = call_home(&workload.state, node, Terms::default()).unwrap();
+    workload.apply(commands::restore(plan)).unwrap();
     upgrade(&mut workload, 0xf2, &|state| {
         let all = returns(state, &Space::default(), state.drain_plan(node).unwrap());
         assert!(all.contains(&(guest, Return::Waiting)), "{all:?}");

@@ -12,7 +12,7 @@ use crate::scheduler::tests::world::World;
 use crate::scheduler::{Demand, Purpose, Scheduler};
 use crate::state::State;
 use crate::state::tests::commands;
-use crate::workload::{Size, Workload, plain_drain};
+use crate::workload::{Size, Workload};
 
 /// The command that sets whether the room is kept.
 fn keep_room(state: &State, kept: bool) -> Command {
@@ -74,10 +74,7 @@ impl Trio {
     }
 
     fn drain(&self, node: usize) -> Command {
-        Command::Node(plain_drain(
-            self.nodes[node],
-            OperationId::from_bytes([9; 16]),
-        ))
+        commands::drain(self.nodes[node], OperationId::from_bytes([9; 16]), false)
     }
 
     #[track_caller]
@@ -257,12 +254,8 @@ fn next_start(workload: &mut Workload) -> Option<Command> {
     let guest = new.id;
     workload.make(new);
     let state = &workload.state;
-    let demand = Demand::new(
-        state,
-        state.inventory(),
-        state.guest(guest)?,
-        Purpose::Start,
-    );
+    let vm = state.guest(guest)?;
+    let demand = Demand::new(state, state.inventory(), vm, Purpose::Start);
     let node = Scheduler::new().choose(state.inventory(), &demand)?;
     Some(commands::start(guest, node))
 }

@@ -12,13 +12,8 @@ use crate::scheduler::{Purpose, Space, explain};
 use crate::state::tests::replicated::{Cluster, VM, node};
 
 fn chosen(cluster: &Cluster, purpose: Purpose) -> Option<NodeId> {
-    explain(
-        cluster.state(),
-        cluster.state().inventory(),
-        cluster.vm(),
-        purpose,
-    )
-    .chosen
+    let state = cluster.state();
+    explain(state, state.inventory(), cluster.vm(), purpose).chosen
 }
 
 fn remove_memory(cluster: &mut Cluster, number: u8) {
@@ -60,12 +55,8 @@ fn with_only_stale_replicas_left_the_error_names_the_recovery_command() {
     let mut cluster = Cluster::running(3);
     cluster.drop_replica(1, 2).unwrap();
     cluster.lapse(1).unwrap();
-    let fix = fail_over(cluster.state())
-        .blocked
-        .remove(0)
-        .error
-        .fix
-        .unwrap();
+    let blocker = fail_over(cluster.state()).blocked.remove(0);
+    let fix = blocker.error.fix.unwrap();
     assert!(
         fix.contains("bring node n1 back") && fix.contains("`godwit volume recover v1 --node n2`"),
         "{fix}"
@@ -85,12 +76,8 @@ fn surviving_a_node_loss_needs_a_replica_capacity_there_and_a_quorum() {
     assert_eq!(check(|_| {}).0, Ok(()));
     assert_eq!(check(|cluster| cluster.cordon(2)).0, Ok(()));
     assert_eq!(check(|cluster| cluster.migrate(3).unwrap()).0, Ok(()));
-    assert!(
-        check(|cluster| cluster.lapse(3).unwrap())
-            .0
-            .unwrap_err()
-            .contains("quorum")
-    );
+    let (result, _) = check(|cluster| cluster.lapse(3).unwrap());
+    assert!(result.unwrap_err().contains("quorum"));
     let (result, loss) = check(|cluster| cluster.drop_replica(1, 2).unwrap());
     assert!(result.unwrap_err().contains("volume v1"));
     assert_eq!(loss.waiting, [VM]);
@@ -128,18 +115,10 @@ fn a_drain_plan_lists_degraded_volumes_and_last_copies() {
     cluster.create_volume(2, &[1]);
     cluster.create_volume(3, &[2, 1, 3]);
     let plan = |move_replicas| {
-        let planned = evacuate_with(
-            cluster.state(),
-            &Space::default(),
-            node(1),
-            false,
-            move_replicas,
-        );
-        planned
-            .volumes
-            .iter()
-            .map(|one| (one.effect, one.is_last_copy, one.blocker.is_some()))
-            .collect::<Vec<_>>()
+        let (state, space) = (cluster.state(), Space::default());
+        let planned = evacuate_with(state, &space, node(1), false, move_replicas);
+        let volumes = planned.volumes.iter();
+        Vec::from_iter(volumes.map(|one| (one.effect, one.is_last_copy, one.blocker.is_some())))
     };
     let (degraded, moves) = (DrainEffect::Degraded, DrainEffect::Moves);
     assert_eq!(

@@ -1,6 +1,6 @@
 //! Tests that the fast choice agrees with the slow check in random clusters.
 
-use godwit_proto::cluster::{Command, Guest, ObservedState, Strategy};
+use godwit_proto::cluster::{Guest, ObservedState, Strategy};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{NodeId, OperationId};
 use proptest::prelude::*;
@@ -10,7 +10,7 @@ use super::super::explain::order;
 use super::super::{Demand, Inventory, Purpose, Scheduler, check};
 use crate::state::State;
 use crate::state::tests::commands;
-use crate::workload::{Random, Size, Workload, plain_drain};
+use crate::workload::{Random, Size, Workload};
 
 /// A cluster with history: some nodes are cordoned, draining or lost, some guests are stopped, some
 /// nodes are full.
@@ -36,7 +36,7 @@ pub(super) fn cluster(seed: u64) -> Workload {
         }
         let command = match random.below(12) {
             0 => commands::cordon(node, "test"),
-            1 => Command::Node(plain_drain(node, OperationId::from_bytes(*node.as_bytes()))),
+            1 => commands::drain(node, OperationId::from_bytes(*node.as_bytes()), false),
             2 => commands::lapse(&workload.state, node),
             _ => continue,
         };

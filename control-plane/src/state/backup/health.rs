@@ -9,7 +9,7 @@ use godwit_proto::cluster::{
 use godwit_proto::id::{GuestId, TargetId, Timestamp};
 
 use super::targets::selects;
-use crate::state::{Context, State};
+use crate::state::{Context, State, millis_between};
 
 const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
@@ -76,7 +76,7 @@ impl State {
                 .any(|schedule| {
                     let since =
                         known.unwrap_or_else(|| self.first_backup_awaited_since(&health, schedule));
-                    now.as_millis().saturating_sub(since.as_millis()) > max_age_ms(&schedule.plan)
+                    millis_between(since, now) > max_age_ms(&schedule.plan)
                         || since
                             .max(schedule.last_due)
                             .as_millis()

@@ -5,6 +5,7 @@ use godwit_proto::cluster::{
 };
 
 use super::{CANNOT_SCRUB, CHECK_NODE, Edit, RENEW_PROCESS, RESOLVE_DISPUTE, Refusal, check};
+use crate::state::millis_between;
 
 /// How long a writer's report may take to reach the log.
 const REPORT_DELAY_MS: u64 = 60_000;
@@ -204,7 +205,7 @@ impl Edit<'_> {
             // The other side may have been dropped or removed while the report was on its way.
             let dropped = self.replication.replicas.iter_mut().filter(|one| {
                 one.sync == SyncState::Stale
-                    && self.now.as_millis().saturating_sub(one.since.as_millis()) < REPORT_DELAY_MS
+                    && millis_between(one.since, self.now) < REPORT_DELAY_MS
             });
             for replica in dropped.chain(&mut self.replication.removed) {
                 replica.is_disputed = true;

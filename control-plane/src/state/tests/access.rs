@@ -14,7 +14,7 @@ use godwit_proto::id::IdentityId;
 use super::changing::nic;
 use super::replicated::node;
 use super::teams::{GIB, Teams, VALID_S, grant};
-use super::{commands, rejected, restored, tasks};
+use super::{assert_refused, commands, rejected, restored, tasks};
 use crate::invariants;
 
 #[test]
@@ -76,7 +76,7 @@ fn the_state_denies_a_member_other_projects_the_host_and_the_commands_of_nodes()
     let kernel = Kernel::File("/boot/vmlinuz".into());
     rejected(teams.edit("red/web", |vm| vm.boot.kernel = kernel), Denied);
     let bridged = teams.edit("red/web", |vm| vm.networks.push(nic(1)));
-    assert!(bridged.unwrap_err().to_string().contains("bridged network"));
+    assert_refused(bridged, "bridged network");
     rejected(teams.apply(commands::grant_lease(node(1))), Denied);
     let fail_over = GuestCommand::FailOver {
         guest: teams.vm("red/web"),
@@ -220,8 +220,7 @@ fn a_vm_stays_in_its_project_and_has_only_volumes_of_that_project() {
             rejected(teams.create_vm("red/db", Some(&name)), RequestInvalid);
             let disk = teams.disk(&name);
             let attached = teams.edit("red/web", |vm| vm.volumes.push(disk));
-            let refusal = attached.unwrap_err().to_string();
-            assert!(refusal.contains("in the VM's project"), "{refusal}");
+            assert_refused(attached, "in the VM's project");
             let rename = GuestControl::Rename(format!("{project}web"));
             rejected(teams.control("red/web", rename), RequestInvalid);
         }

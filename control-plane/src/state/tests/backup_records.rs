@@ -91,6 +91,10 @@ impl Rig {
             label: number.to_string(),
             expected: Some((VM.to_string(), Timestamp::from_millis(number))),
         }];
+        self.report_losses(job, backups);
+    }
+
+    fn report_losses(&mut self, job: JobId, backups: Vec<LostBackup>) {
         self.apply(BackupCommand::ReportLost {
             job,
             attempt: 1,
@@ -100,7 +104,11 @@ impl Rig {
     }
 
     fn announce_deletion(&mut self, number: u64, has_failed: bool) {
-        let (target, backup) = (self.target, backup(VM, number).into());
+        self.announce_deletion_on(self.target, number, has_failed);
+    }
+
+    fn announce_deletion_on(&mut self, target: TargetId, number: u64, has_failed: bool) {
+        let backup = backup(VM, number).into();
         self.apply(BackupCommand::AnnounceDeletion {
             target,
             backup,
@@ -141,12 +149,7 @@ fn a_lost_backup_is_reported_until_that_is_accepted_and_its_vm_until_a_new_backu
             expected: None,
         })
         .into();
-    rig.apply(BackupCommand::ReportLost {
-        job,
-        attempt: 1,
-        backups,
-    })
-    .unwrap();
+    rig.report_losses(job, backups);
     rig.cluster.finish(job).unwrap();
     for (task, lost) in [
         (tasks::prune(target), Some("3 backups: 1, 2, x".into())),
@@ -212,13 +215,7 @@ fn a_deletion_applies_to_each_name_of_a_target_but_not_to_its_mirror() {
         })
         .unwrap();
         for (has_failed, stored) in [(false, remaining), (true, 1)] {
-            let backup = backup(VM, 1).into();
-            rig.apply(BackupCommand::AnnounceDeletion {
-                target: id,
-                backup,
-                has_failed,
-            })
-            .unwrap();
+            rig.announce_deletion_on(id, 1, has_failed);
             assert_eq!(rig.with_status(BackupStatus::Stored).len(), stored);
         }
     }

@@ -9,8 +9,8 @@ use godwit_proto::cluster::{
 use godwit_proto::codes::ErrorCode;
 
 use super::replicated::node;
-use super::restored;
 use super::teams::{Outcome, Teams};
+use super::{rejected, restored};
 use crate::feature_level::requirement;
 use crate::state::State;
 
@@ -22,6 +22,12 @@ impl Teams {
     fn certificate_of(&self, number: u8) -> NodeCertificate {
         let found = self.state().node(node(number)).unwrap();
         found.current_certificate()
+    }
+
+    /// Reports that a node has prepared for the CA with this number.
+    fn prepare(&mut self, number: u8, ca: u32) {
+        let reported = self.report_certificate(number, |report| report.prepared = ca);
+        reported.unwrap();
     }
 
     fn report_certificate(
@@ -51,8 +57,7 @@ fn a_generation_only_rises_and_has_one_certificate() {
     cluster
         .report_certificate(1, |report| report.digest = [0xf2; 32])
         .unwrap_err();
-    let unknown = cluster.certify(Rotate(node(9))).unwrap_err();
-    assert_eq!(unknown.code(), ErrorCode::NotFound);
+    rejected(cluster.certify(Rotate(node(9))), ErrorCode::NotFound);
     let state = restored(cluster.state());
     assert_eq!(state.node(node(1)).unwrap().current_certificate(), second);
 }
@@ -70,21 +75,15 @@ fn each_stage_of_a_ca_replacement_waits_for_every_node() {
     cluster.certify(ReplaceCa).unwrap();
     cluster.certify(AddCa(1, vec![1])).unwrap();
     // Nothing of an abandoned attempt counts for the next one.
-    cluster
-        .report_certificate(2, |report| report.prepared = 1)
-        .unwrap();
+    cluster.prepare(2, 1);
     cluster.certify(ReplaceCa).unwrap();
     cluster.certify(AddCa(1, vec![1])).unwrap_err();
     cluster.certify(AddCa(2, Vec::new())).unwrap_err();
     cluster.certify(AddCa(2, vec![2])).unwrap();
     cluster.certify(AddCa(2, vec![3])).unwrap_err();
-    cluster
-        .report_certificate(1, |report| report.prepared = 2)
-        .unwrap();
+    cluster.prepare(1, 2);
     names_second(cluster.certify(SwitchCa(2)));
-    cluster
-        .report_certificate(2, |report| report.prepared = 2)
-        .unwrap();
+    cluster.prepare(2, 2);
     cluster.certify(FinishCa).unwrap_err();
     assert_eq!(cluster.state().settings().ca.issuer(), None);
 
@@ -119,9 +118,7 @@ fn a_replacement_can_finish_after_the_new_key_is_lost() {
     let mut cluster = Teams::new();
     cluster.certify(ReplaceCa).unwrap();
     cluster.certify(AddCa(1, vec![1])).unwrap();
-    cluster
-        .report_certificate(1, |report| report.prepared = 1)
-        .unwrap();
+    cluster.prepare(1, 1);
     cluster.certify(SwitchCa(1)).unwrap();
     // What a node reports that has renewed, and that a recovery has made the only voter.
     let without_key = |report: &mut CertificateReport| {

@@ -8,7 +8,7 @@ use godwit_proto::id::{NodeId, OperationId, PoolId, VolumeId};
 
 use super::{assert_refused, commands};
 use crate::state::Refusal;
-use crate::workload::{Workload, plain_drain};
+use crate::workload::Workload;
 
 const DRAIN: OperationId = OperationId::from_bytes([1; 16]);
 
@@ -27,8 +27,9 @@ fn node_command(workload: &mut Workload, command: NodeCommand) -> Result<(), Ref
 }
 
 fn drain(workload: &mut Workload, node: NodeId) -> Result<(), Refusal> {
-    let operation = DRAIN;
-    node_command(workload, plain_drain(node, operation))
+    workload
+        .apply(commands::drain(node, DRAIN, false))
+        .map(drop)
 }
 
 #[test]

@@ -1,17 +1,13 @@
-//! Commands for tests, without the options that most tests do not care about. None expects a revision.
+//! More commands for tests, without the options that most tests do not care about. None expects a revision.
 
 use godwit_proto::cluster::{
-    AbortCause, BackupCommand, ClusterCommand, Command, Desired, Entry, EntryHeader,
-    FailoverPolicy, FeatureLevel, GuestCommand, GuestControl, GuestTemplate, GuestTuning,
-    ImageCommand, Labels, MigrationCommand, MigrationReason, NodeCommand, NodeReport, PoolKind,
-    RaiseLevel, ResourceCommand,
+    BackupCommand, Command, DrainPlan, Entry, EntryHeader, FailoverPolicy, FeatureLevel,
+    GuestCommand, GuestTemplate, GuestTuning, ImageCommand, Labels, MigrationCommand, NodeCommand,
+    PoolChange, RaiseLevel, ResourceCommand,
 };
-use godwit_proto::codes::CodedError;
-use godwit_proto::id::{
-    Epoch, GuestId, ImageId, JobId, MigrationId, NodeId, PoolId, Timestamp, VolumeId,
-};
-use godwit_proto::migrate::Terms;
+use godwit_proto::id::{Epoch, GuestId, ImageId, JobId, MigrationId, NodeId, PoolId, Timestamp};
 
+pub(crate) use crate::commands::*;
 use crate::state::State;
 
 /// An entry without a request ID or an identity.
@@ -25,28 +21,10 @@ pub(crate) fn entry(now: Timestamp, command: Command) -> Entry {
     Entry { header, command }
 }
 
-/// Changes only the settings that `edit` sets.
-pub(crate) fn configure(state: &State, edit: impl FnOnce(&mut Desired)) -> Command {
-    let (mut settings, expected) = (state.settings().unchanged(), None);
-    edit(&mut settings);
-    Command::Cluster(ClusterCommand::Configure { settings, expected })
-}
-
 /// Raises the feature level with the support of all members.
 pub(crate) fn raise_level(state: &State, level: FeatureLevel) -> Command {
     let supporters = state.nodes().map(|node| node.id).collect();
     Command::RaiseLevel(RaiseLevel { level, supporters })
-}
-
-pub(crate) fn join(report: NodeReport, lower_baseline: bool) -> Command {
-    Command::Node(NodeCommand::Join {
-        report: Box::new(report),
-        lower_baseline,
-    })
-}
-
-pub(crate) fn grant_lease(node: NodeId) -> Command {
-    Command::Node(NodeCommand::GrantLease { node })
 }
 
 /// Ends a node's current lease in the name of the current leader.
@@ -67,6 +45,12 @@ pub(crate) fn cordon(node: NodeId, reason: &str) -> Command {
     })
 }
 
+/// Uncordons a node, and calls the VMs of `plan` back to it.
+pub(crate) fn restore(plan: DrainPlan) -> Command {
+    let (node, plan) = (plan.node, Some(Box::new(plan)));
+    Command::Node(NodeCommand::Uncordon { node, plan })
+}
+
 pub(crate) fn uncordon(node: NodeId) -> Command {
     Command::Node(NodeCommand::Uncordon { node, plan: None })
 }
@@ -75,18 +59,17 @@ pub(crate) fn remove(node: NodeId, force: bool) -> Command {
     Command::Node(NodeCommand::Remove { node, force })
 }
 
-pub(crate) fn start(guest: GuestId, node: NodeId) -> Command {
-    Command::Guest(GuestCommand::Start {
-        guest,
-        node,
-        expected: None,
-        use_reserve: false,
-    })
-}
-
 pub(crate) fn stop(guest: GuestId) -> Command {
     let expected = None;
     Command::Guest(GuestCommand::Stop { guest, expected })
+}
+
+pub(crate) fn stop_within(guest: GuestId, grace_seconds: u32) -> Command {
+    Command::Guest(GuestCommand::StopWithin {
+        guest,
+        grace_seconds,
+        expected: None,
+    })
 }
 
 pub(crate) fn delete(guest: GuestId) -> Command {
@@ -98,14 +81,6 @@ pub(crate) fn update(guest: GuestId, template: GuestTemplate) -> Command {
     Command::Guest(GuestCommand::Update {
         guest,
         template,
-        expected: None,
-    })
-}
-
-pub(crate) fn control(guest: GuestId, control: GuestControl) -> Command {
-    Command::Guest(GuestCommand::Control {
-        guest,
-        control: Box::new(control),
         expected: None,
     })
 }
@@ -132,20 +107,8 @@ pub(crate) fn set_policy(guest: GuestId, labels: Labels, failover: FailoverPolic
     })
 }
 
-/// Begins a migration that a user has asked for, on the default terms.
-pub(crate) fn prepare(migration: MigrationId, guest: GuestId, target: NodeId) -> Command {
-    Command::Migration(MigrationCommand::Prepare {
-        migration,
-        guest,
-        target,
-        reason: MigrationReason::Asked,
-        terms: Terms::default(),
-        expected: None,
-    })
-}
-
-pub(crate) fn open_window(migration: MigrationId) -> Command {
-    Command::Migration(MigrationCommand::OpenWindow { migration })
+pub(crate) fn prepare_in_place(migration: MigrationId, guest: GuestId) -> Command {
+    Command::Migration(MigrationCommand::PrepareInPlace { migration, guest })
 }
 
 /// Completes a migration without a receipt, so its memory has yet to arrive.
@@ -157,41 +120,8 @@ pub(crate) fn complete(migration: MigrationId, epoch: Epoch) -> Command {
     })
 }
 
-pub(crate) fn abort(migration: MigrationId, cause: AbortCause, error: CodedError) -> Command {
-    Command::Migration(MigrationCommand::Abort {
-        migration,
-        cause,
-        error,
-    })
-}
-
-pub(crate) fn create_pool(id: PoolId, name: &str, kind: PoolKind, path: &str) -> Command {
-    Command::Resource(ResourceCommand::CreatePool {
-        id,
-        name: name.into(),
-        kind,
-        path: path.into(),
-    })
-}
-
-/// Creates a volume without replicas, and without a record of its content.
-pub(crate) fn create_volume(
-    id: VolumeId,
-    name: &str,
-    pool: PoolId,
-    node: Option<NodeId>,
-    size_bytes: u64,
-) -> Command {
-    Command::Resource(ResourceCommand::CreateVolume {
-        id,
-        name: name.into(),
-        pool,
-        node,
-        size_bytes,
-        content: None,
-        replicas: 0,
-        image: None,
-    })
+pub(crate) fn change_pool(pool: PoolId, change: PoolChange) -> Command {
+    Command::Resource(ResourceCommand::ChangePool(pool, Box::new(change)))
 }
 
 pub(crate) fn create_image(id: ImageId, name: &str, size_bytes: u64, home: NodeId) -> Command {

@@ -1,8 +1,6 @@
 //! Pausing, rebooting, renaming and protecting a VM.
 
-use godwit_proto::cluster::{
-    DrainPlan, DrainWay, GuestControl, ObservedState, Owner, PlannedMove, RunIntent, VmSnapshot,
-};
+use godwit_proto::cluster::{DrainWay, GuestControl, ObservedState, Owner, RunIntent, VmSnapshot};
 use godwit_proto::id::OperationId;
 
 use super::changing::{GIB, assert_rejected};
@@ -72,31 +70,17 @@ fn a_drain_waits_for_a_busy_vm_and_outlasts_its_reboot() {
     cluster.control(GuestControl::Reboot).unwrap();
     cluster.observe(ObservedState::Stopped).unwrap();
     cluster.observe(ObservedState::Running).unwrap();
-    assert!(
-        cluster
-            .state()
-            .operations()
-            .all(|drain| !drain.state.is_finished())
-    );
+    let mut drains = cluster.state().operations();
+    assert!(drains.all(|drain| !drain.state.is_finished()));
     assert_eq!(plan::drain(cluster.state(), node(1)).steps.len(), 1);
 }
 
 #[test]
 fn a_failback_waits_for_a_busy_vm() {
     let mut cluster = Cluster::with_shared_disks();
-    let home = DrainPlan {
-        node: node(2),
-        operation: OperationId::from_bytes([1; 16]),
-        way: DrainWay::Home,
-        terms: Default::default(),
-        parallel: None,
-        moves: vec![PlannedMove {
-            guest: VM,
-            target: node(2),
-            epoch: Some(cluster.desired_vm().epoch),
-            departure: None,
-        }],
-    };
+    let operation = OperationId::from_bytes([1; 16]);
+    let mut home = commands::drain_plan(node(2), operation, [(VM, node(2))]);
+    (home.way, home.moves[0].epoch) = (DrainWay::Home, Some(cluster.desired_vm().epoch));
     let steps = |cluster: &Cluster| {
         plan::return_home(cluster.state(), &Space::default(), &home, |_| true)
             .steps

@@ -240,14 +240,8 @@ fn changes_and_migrations_exclude_each_other_until_the_memory_has_arrived() {
     cluster.want(|vm| vm.vcpus = 2).unwrap();
     assert_rejected(cluster.migrate(2), "changing its hardware");
     let migration = MigrationId::from_bytes(cluster.new_id());
-    let in_place = MigrationCommand::PrepareInPlace {
-        migration,
-        guest: VM,
-    };
-    assert_rejected(
-        cluster.apply(Command::Migration(in_place)),
-        "changing its hardware",
-    );
+    let in_place = commands::prepare_in_place(migration, VM);
+    assert_rejected(cluster.apply(in_place), "changing its hardware");
     cluster.await_removal(2);
     let migration = MigrationId::from_bytes(cluster.new_id());
     cluster.migrate(2).unwrap();
@@ -343,12 +337,8 @@ fn a_state_snapshot_has_the_pending_change_and_is_rejected_if_that_is_inconsiste
             0 => wanted.volumes[0].volume = volume(3),
             1 => wanted.memory_bytes = u64::MAX,
             _ => {
-                vm.template
-                    .hardware
-                    .headroom
-                    .as_mut()
-                    .unwrap()
-                    .added_memory_bytes = u64::MAX;
+                let headroom = vm.template.hardware.headroom.as_mut();
+                headroom.unwrap().added_memory_bytes = u64::MAX;
             }
         }
         state.guests.put(vm);
@@ -398,13 +388,8 @@ fn an_added_volume_is_not_blank_after_a_crash_before_the_report() {
             }),
             ..VolumeFiles::none(volume(number))
         };
-        before_boot(
-            state.volume(volume(number)).unwrap(),
-            owner,
-            epoch.next(),
-            &files,
-        )
-        .map(|ops| ops.len())
+        let volume = state.volume(volume(number)).unwrap();
+        before_boot(volume, owner, epoch.next(), &files).map(|ops| ops.len())
     };
     for length in [None, Some(GIB / 2)] {
         assert_eq!(boot(4, length), Err(VolumeError::Missing));

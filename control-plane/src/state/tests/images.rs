@@ -6,7 +6,7 @@ use godwit_proto::codes::ErrorCode;
 use godwit_proto::id::{ImageId, NodeId};
 use godwit_proto::record::{Kind, RecordReader};
 
-use super::{commands, restored};
+use super::{commands, rejected, restored};
 use crate::state::{Refusal, State};
 use crate::workload::Workload;
 
@@ -30,12 +30,10 @@ fn an_image_is_there_from_its_import_to_its_deletion() {
     assert_eq!((image.id, image.size_bytes, image.home), (id, 5, home));
     let copy = restored(&workload.state);
     assert_eq!(copy.image(id), Some(&image));
-    workload
-        .apply(Command::Image(ImageCommand::Delete { id }))
-        .unwrap();
+    let delete = Command::Image(ImageCommand::Delete { id });
+    workload.apply(delete.clone()).unwrap();
     assert_eq!(workload.state.images().len(), 0);
-    let again = workload.apply(Command::Image(ImageCommand::Delete { id }));
-    assert_eq!(again.unwrap_err().code(), ErrorCode::NotFound);
+    rejected(workload.apply(delete), ErrorCode::NotFound);
 }
 
 #[test]
@@ -46,10 +44,7 @@ fn an_image_keeps_what_starts_guests_from_it() {
         let startup = Startup::Firmware;
         Command::Image(ImageCommand::SetStartup { id, startup })
     };
-    assert_eq!(
-        workload.apply(set()).unwrap_err().code(),
-        ErrorCode::NotFound
-    );
+    rejected(workload.apply(set()), ErrorCode::NotFound);
     workload.apply(create(1, "freebsd-14.3", 5, home)).unwrap();
     workload.apply(set()).unwrap();
     let copy = restored(&workload.state);

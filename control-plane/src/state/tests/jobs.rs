@@ -8,7 +8,7 @@ use godwit_proto::cluster::{
 use godwit_proto::id::{GuestId, ImageId, JobId, ScheduleId, SnapshotId, TargetId, Timestamp};
 
 use super::replicated::{Cluster, VM, node, volume};
-use super::{commands, restored, tasks};
+use super::{assert_refused, commands, restored, tasks};
 use crate::state::{JobPlace, Refusal};
 
 impl Cluster {
@@ -127,32 +127,18 @@ fn a_rollback_discards_the_old_volume_only_when_the_vm_is_off_and_keeps_its_repl
     cluster.change(1, ReplicaChange::SetWanted(3)).unwrap();
     assert_eq!(cluster.wanted(cluster.copy_in(snapshot)), 3);
     let job = cluster.begin(tasks::rollback(VM, snapshot, true)).unwrap();
-    assert!(
-        cluster
-            .backup(BackupCommand::DeleteSnapshot(snapshot))
-            .is_err()
-    );
+    let delete = BackupCommand::DeleteSnapshot(snapshot);
+    cluster.backup(delete).unwrap_err();
     assert!(cluster.finish(job).is_err());
     assert!(!cluster.volume(volume(1)).erasing);
     cluster.observe(ObservedState::Stopped).unwrap();
     cluster.finish(job).unwrap();
-    let new = cluster
-        .state()
-        .volumes()
-        .find(|found| found.meta.name == "v1")
-        .unwrap();
+    let state = cluster.state();
+    let new = state.volumes().find(|one| one.meta.name == "v1").unwrap();
     assert_eq!((new.attached, cluster.wanted(new.id)), (Some(VM), 3));
-    assert!(
-        cluster
-            .state()
-            .retained_copies()
-            .any(|copy| copy.file == volume(1))
-    );
-    assert!(
-        restored(cluster.state())
-            .objects::<VmSnapshot>()
-            .eq(cluster.state().objects::<VmSnapshot>())
-    );
+    assert!(state.retained_copies().any(|copy| copy.file == volume(1)));
+    let snapshots = state.objects::<VmSnapshot>();
+    assert!(restored(state).objects::<VmSnapshot>().eq(snapshots));
 }
 
 #[test]
@@ -160,13 +146,8 @@ fn a_vm_whose_node_is_down_is_not_rolled_back() {
     let mut cluster = Cluster::running(3);
     let snapshot = cluster.snapshot();
     cluster.lapse(1).unwrap();
-    let refusal = cluster
-        .begin(tasks::rollback(VM, snapshot, true))
-        .unwrap_err();
-    assert!(
-        refusal.to_coded_error().message.contains("the node of VM"),
-        "{refusal:?}"
-    );
+    let begun = cluster.begin(tasks::rollback(VM, snapshot, true));
+    assert_refused(begun, "the node of VM");
 }
 
 #[test]
@@ -208,12 +189,8 @@ fn a_schedule_runs_once_for_each_time_and_reports_a_vm_that_it_skips() {
             plan,
         })
         .unwrap();
-    let created = cluster
-        .state()
-        .object::<BackupSchedule>(schedule)
-        .unwrap()
-        .last_due
-        .as_millis();
+    let found: &BackupSchedule = cluster.state().object(schedule).unwrap();
+    let created = found.last_due.as_millis();
     let mut trigger = |after: u64| {
         cluster
             .backup(BackupCommand::Trigger {
@@ -227,13 +204,8 @@ fn a_schedule_runs_once_for_each_time_and_reports_a_vm_that_it_skips() {
         [1000, 1000, 2000, 1000].map(&mut trigger),
         [true, false, true, false]
     );
-    assert!(
-        cluster
-            .state()
-            .objects::<Job>()
-            .map(|job| &job.phase)
-            .eq([&JobPhase::Queued])
-    );
+    let phases = cluster.state().objects::<Job>().map(|job| &job.phase);
+    assert!(phases.eq([&JobPhase::Queued]));
     let error = cluster.backups().last_error.as_ref().unwrap();
     assert!(error.contains("has not finished"));
     assert!(cluster.backup(BackupCommand::DeleteTarget(target)).is_err());
@@ -243,33 +215,15 @@ fn a_schedule_runs_once_for_each_time_and_reports_a_vm_that_it_skips() {
 fn a_later_recovery_of_the_same_state_skips_what_the_first_one_has_used() {
     let cluster = Cluster::running(3);
     let [first, second] = [1_800_000_000_000, 1_800_000_060_000].map(|now| {
-        let mut state = cluster.state().clone();
-        state
-            .recover(
-                &[node(1), node(3)].into(),
-                false,
-                Timestamp::from_millis(now),
-            )
-            .unwrap();
+        let state = cluster.recovered(&[1, 3], now);
         assert_eq!(crate::invariants::check(&state), []);
-        [
-            state.revision().get(),
-            state.guest(VM).unwrap().ownership.highest.get(),
-            state
-                .volume(volume(1))
-                .unwrap()
-                .mirrored()
-                .unwrap()
-                .last_term,
-        ]
+        let epoch = state.guest(VM).unwrap().ownership.highest;
+        let replication = state.volume(volume(1)).unwrap().mirrored().unwrap();
+        [state.revision().get(), epoch.get(), replication.last_term]
     });
-    assert!(
-        first
-            .iter()
-            .zip(second)
-            .all(|(first, second)| first + 50 < second),
-        "{first:?} {second:?}"
-    );
+    for (first, second) in first.into_iter().zip(second) {
+        assert!(first + 50 < second, "{first} {second}");
+    }
 }
 
 #[test]
@@ -367,10 +321,7 @@ fn the_vm_of_a_boot_test_is_deleted_once_it_is_off_with_only_the_volumes_of_its_
         attempt: 1,
         sizes: vec![1 << 30],
     });
-    let mut recovered = cluster.state().clone();
-    recovered
-        .recover(&[node(3)].into(), false, Timestamp::from_millis(1))
-        .unwrap();
+    let recovered = cluster.recovered(&[3], 1);
     assert!(recovered.volume(written).unwrap().erasing);
     let prune = Job {
         id: JobId::from_bytes([0x78; 16]),

@@ -49,7 +49,9 @@ mod teams;
 mod typed_fields;
 mod witness;
 
-use godwit_proto::cluster::{CpuChoice, Desired, FeatureLevel, Labels, NewGuest};
+use godwit_proto::cluster::{
+    Command, CpuChoice, Desired, FeatureLevel, Labels, MigrationCommand, NewGuest,
+};
 use godwit_proto::codes::ErrorCode;
 use godwit_proto::id::MigrationId;
 use proptest::prelude::ProptestConfig;
@@ -91,6 +93,13 @@ impl Workload {
             .unwrap();
     }
 
+    /// Takes a prepared migration to its end.
+    pub(crate) fn migrate(&mut self, migration: MigrationId) {
+        self.hand_over(migration);
+        let arrived = MigrationCommand::MemoryArrived { migration };
+        self.apply(Command::Migration(arrived)).unwrap();
+    }
+
     /// Gives the guest of a prepared migration to its target. Its memory has yet to arrive.
     pub(crate) fn hand_over(&mut self, migration: MigrationId) {
         self.apply(commands::open_window(migration)).unwrap();
@@ -101,7 +110,7 @@ impl Workload {
 
 /// Checks the code of a refusal.
 #[track_caller]
-fn rejected<T>(result: Result<T, Refusal>, code: ErrorCode) {
+pub(crate) fn rejected<T>(result: Result<T, Refusal>, code: ErrorCode) {
     let refusal = result.map(drop).unwrap_err();
     assert_eq!(refusal.code(), code, "{refusal}");
 }
@@ -117,7 +126,7 @@ pub(crate) fn restored(state: &State) -> State {
 
 /// Checks a part of the message of a refusal.
 #[track_caller]
-fn assert_refused<T>(result: Result<T, Refusal>, expected: &str) {
+pub(crate) fn assert_refused<T>(result: Result<T, Refusal>, expected: &str) {
     let message = result.map(drop).unwrap_err().to_string();
     assert!(message.contains(expected), "{message}");
 }

@@ -15,6 +15,8 @@ use crate::plan;
 use crate::scheduler::Space;
 use crate::state::{Cancellation, Refusal};
 
+const CANCELED: Option<Result<(), ErrorCode>> = Some(Err(ErrorCode::Cancelled));
+
 fn latest(cluster: &Cluster, kind: Type) -> &OperationRecord {
     let all = cluster.state().objects::<OperationRecord>();
     all.filter(|record| record.kind == kind)
@@ -25,12 +27,14 @@ fn latest(cluster: &Cluster, kind: Type) -> &OperationRecord {
 /// `None` while the latest operation of this type is in progress.
 fn outcome(cluster: &Cluster, kind: Type) -> Option<Result<(), ErrorCode>> {
     let record = latest(cluster, kind);
-    record.ended.map(|_| {
-        record
-            .error
-            .as_ref()
-            .map_or(Ok(()), |error| Err(error.code()))
-    })
+    let error = record.error.as_ref().map(|error| error.code());
+    record.ended.map(|_| error.map_or(Ok(()), Err))
+}
+
+/// What the latest operation of this type waits for.
+fn waits_for(cluster: &Cluster, kind: Type) -> Vec<String> {
+    let progress = cluster.state().progress(latest(cluster, kind));
+    progress.unwrap().waits_for
 }
 
 /// The number of migrations that the drain of node 1 would begin.
@@ -81,11 +85,7 @@ fn a_failover_waits_for_no_operation_and_ends_when_the_vm_runs() {
     cluster.change(1, ReplicaChange::MovePool(pool(2))).unwrap();
     cluster.control(GuestControl::Reboot).unwrap();
     cluster.lapse(1).unwrap();
-    let progress = cluster
-        .state()
-        .progress(latest(&cluster, Type::Reboot))
-        .unwrap();
-    assert_eq!(progress.waits_for, ["node n1 is down"]);
+    assert_eq!(waits_for(&cluster, Type::Reboot), ["node n1 is down"]);
     cluster.fail_over(2).unwrap();
     assert_eq!(outcome(&cluster, Type::Failover), None);
     cluster.observe(ObservedState::Running).unwrap();
@@ -110,7 +110,7 @@ fn operations_in_progress_get_records_at_level_4_and_can_be_canceled_once() {
             panic!("{kind:?} cannot be canceled")
         };
         cluster.apply(*command).unwrap();
-        assert_eq!(outcome(&cluster, kind), Some(Err(ErrorCode::Cancelled)));
+        assert_eq!(outcome(&cluster, kind), CANCELED);
         assert_eq!(
             cluster.state().cancellation(latest(&cluster, kind)),
             Err(Refusal::OperationEnded)
@@ -150,8 +150,7 @@ fn a_resync_lasts_until_the_replica_is_in_sync_or_removed() {
         record.objects[1..],
         [ObjectRef::Node(node(2)), ObjectRef::Guest(VM)]
     );
-    let waits_for = cluster.state().progress(record).unwrap().waits_for;
-    assert_eq!(waits_for[0], "node n2 is down");
+    assert_eq!(waits_for(&cluster, Type::Resync)[0], "node n2 is down");
     assert!(cluster.state().cancellation(record).is_err());
     cluster.grant(2).unwrap();
     cluster.sync();
@@ -162,10 +161,7 @@ fn a_resync_lasts_until_the_replica_is_in_sync_or_removed() {
     cluster
         .change(1, ReplicaChange::Discard(cluster.id(1, 2)))
         .unwrap();
-    assert_eq!(
-        outcome(&cluster, Type::Resync),
-        Some(Err(ErrorCode::Cancelled))
-    );
+    assert_eq!(outcome(&cluster, Type::Resync), CANCELED);
 }
 
 #[test]
@@ -177,10 +173,7 @@ fn a_resync_that_is_no_longer_wanted_has_not_succeeded() {
     cluster.change(1, ReplicaChange::SetWanted(2)).unwrap();
     let retire = ReplicaChange::Retire(cluster.id(1, 3));
     cluster.change(1, retire).unwrap();
-    assert_eq!(
-        outcome(&cluster, Type::Resync),
-        Some(Err(ErrorCode::Cancelled))
-    );
+    assert_eq!(outcome(&cluster, Type::Resync), CANCELED);
 }
 
 #[test]
@@ -323,11 +316,7 @@ fn a_drain_shows_the_snapshot_that_it_waits_for_and_then_continues() {
     let job = cluster.begin_snapshot();
     cluster.drain(1, false).unwrap();
     assert_eq!(drain_steps(&cluster), 0);
-    let progress = cluster
-        .state()
-        .progress(latest(&cluster, Type::Drain))
-        .unwrap();
-    assert!(progress.waits_for[0].contains(&cluster.job(job).meta.name));
+    assert!(waits_for(&cluster, Type::Drain)[0].contains(&cluster.job(job).meta.name));
     cluster.replicate(job).unwrap();
     assert_eq!(drain_steps(&cluster), 1);
 }

@@ -129,6 +129,11 @@ impl World {
         self.apply(lapse).unwrap();
     }
 
+    fn is_stale(&mut self, number: usize, epoch: u64) -> bool {
+        let reported = self.report_as(number, epoch);
+        matches!(reported, Err(Refusal::StaleEpoch { .. }))
+    }
+
     fn fail_over(&mut self, to: usize) -> Result<(), Refusal> {
         self.guest_command(GuestCommand::FailOver {
             guest: self.guest,
@@ -155,10 +160,7 @@ fn an_undisturbed_migration_changes_the_owner_when_it_completes() {
     let migration = world.workload.state.migration(MIGRATION).unwrap();
     assert!(matches!(migration.phase, MigrationPhase::Completed { .. }));
     assert_eq!(migration.receipt.as_deref(), Some("{}"));
-    assert!(matches!(
-        world.report_as(0, 1),
-        Err(Refusal::StaleEpoch { .. })
-    ));
+    assert!(world.is_stale(0, 1));
 }
 
 #[test]
@@ -227,10 +229,7 @@ fn a_source_that_is_gone_leaves_the_guest_to_the_target() {
     world.open().unwrap();
     world.abort(AbortCause::SourceGone).unwrap();
     assert!(world.owned_by(1, 2));
-    assert!(matches!(
-        world.report_as(0, 1),
-        Err(Refusal::StaleEpoch { .. })
-    ));
+    assert!(world.is_stale(0, 1));
     world.report_as(1, 2).unwrap();
 }
 
@@ -243,21 +242,21 @@ fn a_token_is_told_once_while_the_window_is_closed_and_forgotten_in_the_end() {
             token: token.into(),
         })
     };
-    assert!(world.workload.apply(ready("t")).is_err());
+    assert!(world.apply(ready("t")).is_err());
     world.prepare(1).unwrap();
-    assert!(world.workload.apply(ready("")).is_err());
+    assert!(world.apply(ready("")).is_err());
     let source = world.nodes[0];
     let before = world.workload.state.told_at(source);
-    world.workload.apply(ready("t")).unwrap();
+    world.apply(ready("t")).unwrap();
     assert!(world.workload.state.told_at(source) > before, "it is told");
-    assert!(world.workload.apply(ready("u")).is_err());
+    assert!(world.apply(ready("u")).is_err());
     let token = |world: &World| {
         let migration = world.workload.state.migration(MIGRATION).unwrap();
         migration.token.clone()
     };
     assert_eq!(token(&world).as_deref(), Some("t"));
     world.open().unwrap();
-    assert!(world.workload.apply(ready("t")).is_err());
+    assert!(world.apply(ready("t")).is_err());
     world.complete(2).unwrap();
     assert_eq!(token(&world), None);
 }
@@ -273,10 +272,7 @@ fn a_lost_owner_keeps_the_guest_until_its_lease_has_lapsed() {
     ));
     world.fail_over(1).unwrap();
     assert!(world.owned_by(1, 2));
-    assert!(matches!(
-        world.report_as(0, 1),
-        Err(Refusal::StaleEpoch { .. })
-    ));
+    assert!(world.is_stale(0, 1));
 }
 
 #[test]
@@ -346,7 +342,7 @@ fn a_guest_whose_owner_never_learned_that_it_needs_a_lease_is_not_taken() {
     ));
 
     let node = world.nodes[0];
-    world.workload.apply(commands::grant_lease(node)).unwrap();
+    world.apply(commands::grant_lease(node)).unwrap();
     world.report(ObservedState::Running).unwrap();
     world.lapse(0);
     world.fail_over(1).unwrap();
@@ -392,14 +388,14 @@ fn a_lease_that_lapsed_is_granted_anew_and_never_lapses_for_an_older_one() {
         NodeState::Lost
     );
     let grant = || commands::grant_lease(node);
-    world.workload.apply(grant()).unwrap();
-    assert!(world.workload.apply(grant()).is_err());
+    world.apply(grant()).unwrap();
+    assert!(world.apply(grant()).is_err());
     let late = NodeCommand::LapseLease {
         node,
         incarnation: old,
         reign: world.workload.state.reign(),
     };
-    let refused = world.workload.apply(Command::Node(late));
+    let refused = world.apply(Command::Node(late));
     assert!(matches!(refused, Err(Refusal::LeaseState { .. })));
 }
 
@@ -408,9 +404,9 @@ fn a_leader_whose_reign_is_over_lapses_nothing() {
     let mut world = World::new();
     let node = world.nodes[0];
     let lead = |node| Command::Cluster(ClusterCommand::Lead { node });
-    world.workload.apply(lead(world.nodes[1])).unwrap();
+    world.apply(lead(world.nodes[1])).unwrap();
     let first = world.workload.state.reign();
-    world.workload.apply(lead(world.nodes[2])).unwrap();
+    world.apply(lead(world.nodes[2])).unwrap();
     assert!(world.workload.state.reign() > first);
     assert_eq!(world.workload.state.leader(), Some(world.nodes[2]));
     let incarnation = world.workload.state.lease(node).unwrap().incarnation;
@@ -421,13 +417,13 @@ fn a_leader_whose_reign_is_over_lapses_nothing() {
             reign,
         })
     };
-    let refused = world.workload.apply(lapse(first));
+    let refused = world.apply(lapse(first));
     assert!(matches!(refused, Err(Refusal::Deposed { .. })));
     assert!(world.workload.state.holds_lease(node));
     let restored = super::restored(&world.workload.state);
     assert_eq!(restored.reign(), world.workload.state.reign());
     let current = world.workload.state.reign();
-    world.workload.apply(lapse(current)).unwrap();
+    world.apply(lapse(current)).unwrap();
 }
 
 #[test]
@@ -436,15 +432,15 @@ fn a_node_that_is_removed_by_force_leaves_its_guests_to_others() {
     let node = world.nodes[0];
     let remove = |force| commands::remove(node, force);
     assert!(matches!(
-        world.workload.apply(remove(false)),
+        world.apply(remove(false)),
         Err(Refusal::InUse { .. })
     ));
     assert!(matches!(
-        world.workload.apply(remove(true)),
+        world.apply(remove(true)),
         Err(Refusal::NodeState { .. })
     ));
     world.lapse(0);
-    world.workload.apply(remove(true)).unwrap();
+    world.apply(remove(true)).unwrap();
     assert_eq!(world.owner(), Owner::Nobody);
     world.start(world.nodes[1]).unwrap();
     assert!(world.owned_by(1, 2));

@@ -3,20 +3,15 @@
 use godwit_proto::cluster::{Command, PoolChange, PoolOptions, PoolStatus, ResourceCommand};
 use godwit_proto::codes::{CodedError, ErrorCode};
 
+use super::commands::change_pool;
 use super::replicated::{Cluster, node, pool, volume};
 
-fn change(number: u8, change: PoolChange) -> Command {
-    Command::Resource(ResourceCommand::ChangePool(pool(number), Box::new(change)))
-}
-
 fn resize(number: u8, gib: u64) -> Command {
-    change(
-        number,
-        PoolChange::Set {
-            size_bytes: Some(gib << 30),
-            direct_io: None,
-        },
-    )
+    let set = PoolChange::Set {
+        size_bytes: Some(gib << 30),
+        direct_io: None,
+    };
+    change_pool(pool(number), set)
 }
 
 #[test]
@@ -27,14 +22,13 @@ fn a_pool_never_shrinks_but_a_failed_growth_can_be_taken_back() {
             size_bytes: Some(size),
             direct_io: true,
         };
-        change(
-            3,
-            PoolChange::Create {
-                name: "fast".into(),
-                path: path.into(),
-                options,
-            },
-        )
+        let (name, path) = ("fast".into(), path.into());
+        let create = PoolChange::Create {
+            name,
+            path,
+            options,
+        };
+        change_pool(pool(3), create)
     };
     for (path, size) in [
         ("/srv", 2 << 30),
@@ -52,9 +46,8 @@ fn a_pool_never_shrinks_but_a_failed_growth_can_be_taken_back() {
         size_bytes: Some(2 << 30),
         error: Some(CodedError::new(ErrorCode::Disk, "no space")),
     };
-    cluster
-        .apply(change(3, PoolChange::Report(node(1), status)))
-        .unwrap();
+    let report = change_pool(pool(3), PoolChange::Report(node(1), status));
+    cluster.apply(report).unwrap();
     cluster.apply(resize(3, 1)).unwrap_err();
     cluster.apply(resize(3, 2)).unwrap();
     cluster.join(1, |_| {});
@@ -62,11 +55,8 @@ fn a_pool_never_shrinks_but_a_failed_growth_can_be_taken_back() {
     assert!(status.shares_blocks && status.error.is_none());
     assert!(cluster.state().pool(pool(3)).unwrap().options.direct_io);
 
-    cluster
-        .apply(Command::Resource(ResourceCommand::DeletePool {
-            id: pool(3),
-        }))
-        .unwrap();
+    let delete = ResourceCommand::DeletePool { id: pool(3) };
+    cluster.apply(Command::Resource(delete)).unwrap();
     assert_eq!(cluster.state().node(node(1)).unwrap().pool_reports, []);
 }
 

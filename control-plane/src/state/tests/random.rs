@@ -21,7 +21,7 @@ use super::{commands, restored};
 use crate::invariants;
 use crate::scheduler::{Demand, Purpose, check};
 use crate::state::State;
-use crate::workload::{Random, Size, Workload, change_of, plain_drain};
+use crate::workload::{Random, Size, Workload, change_of};
 
 /// A generator of random commands that suit the current state.
 struct Commands {
@@ -115,7 +115,7 @@ impl Commands {
         }
         match self.random.below(100) {
             0 => self.admission(state),
-            1..20 => Command::Node(self.node_command(state)),
+            1..20 => self.node_command(state),
             20..55 => Command::Guest(self.guest_command(state)),
             55..85 => Command::Migration(self.migration_command(state)),
             85..94 => Command::Resource(self.resource_command(state)),
@@ -142,9 +142,9 @@ impl Commands {
             .unwrap_or(Command::Cluster(ClusterCommand::RaiseBaseline))
     }
 
-    fn node_command(&mut self, state: &State) -> NodeCommand {
+    fn node_command(&mut self, state: &State) -> Command {
         let node = self.node(state);
-        match self.random.below(20) {
+        Command::Node(match self.random.below(20) {
             0..3 => {
                 // Removed nodes cannot join again, so skip their numbers.
                 let gone = state.former_nodes().len() as u64;
@@ -178,12 +178,12 @@ impl Commands {
                 use_reserve: false,
             },
             15 | 16 => NodeCommand::Uncordon { node, plan: None },
-            17 | 18 => plain_drain(node, OperationId::from_bytes(self.id())),
+            17 | 18 => return commands::drain(node, OperationId::from_bytes(self.id()), false),
             _ => NodeCommand::Remove {
                 node,
                 force: self.random.one_in(2),
             },
-        }
+        })
     }
 
     fn guest_command(&mut self, state: &State) -> GuestCommand {

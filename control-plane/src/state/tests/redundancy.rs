@@ -10,7 +10,7 @@ use godwit_proto::id::{JobId, SnapshotId};
 
 use super::changing::disk;
 use super::replicated::{Cluster, VM, node, pool};
-use super::{commands, tasks};
+use super::{assert_refused, commands, tasks};
 use crate::plan::{self, ReplicaFacts};
 use crate::scheduler::Space;
 use crate::state::Refusal;
@@ -73,20 +73,6 @@ impl Cluster {
 
     fn runs_elsewhere(&self) -> bool {
         matches!(self.vm().ownership.owner, Owner::Node { node: found, .. } if found != node(1))
-    }
-
-    fn scrub_with_conflict(&mut self) {
-        let count = self.of(1).scrub.count;
-        self.report(
-            1,
-            WriterReport::Scrubbed {
-                count,
-                repaired_bytes: 0,
-                conflict_bytes: 4096,
-                digests: None,
-            },
-        )
-        .unwrap();
     }
 }
 
@@ -275,23 +261,17 @@ fn a_conflict_fails_a_verified_migration_and_protects_both_versions() {
     cluster.migrate(3).unwrap();
     cluster.sync();
     assert_eq!(cluster.of(1).on(node(3)).unwrap().origin(), 1);
-    cluster.scrub_with_conflict();
+    cluster.scrubbed(1, 4096);
     assert!(!cluster.is_migrating());
     cluster.sync();
     cluster
         .change(1, ReplicaChange::MovePool(pool(2)))
         .unwrap_err();
     let snapshot = cluster.snapshot();
-    let notes = &cluster
-        .state()
-        .snapshots_of(VM)
-        .next()
-        .unwrap()
-        .result
-        .notes;
+    let stored = cluster.state().snapshots_of(VM).next().unwrap();
+    let notes = &stored.result.notes;
     assert!(notes[0].contains("may be of the damaged one"), "{notes:?}");
-    let refusal = cluster.begin(rollback(snapshot)).unwrap_err();
-    assert!(refusal.to_string().contains("replicas that differ"));
+    assert_refused(cluster.begin(rollback(snapshot)), "replicas that differ");
     cluster.change(1, ReplicaChange::Discard(2)).unwrap();
     cluster.confirm();
     let removed = cluster
@@ -338,7 +318,7 @@ fn a_late_conflict_protects_a_replica_that_was_just_removed() {
     let mut cluster = Cluster::running(3);
     cluster.change(1, ReplicaChange::Discard(2)).unwrap();
     cluster.confirm();
-    cluster.scrub_with_conflict();
+    cluster.scrubbed(1, 4096);
     assert!(cluster.of(1).removed[0].is_disputed);
 }
 

@@ -8,7 +8,7 @@ use godwit_proto::cluster::{
     WriterReport,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::id::{GuestId, MigrationId, NodeId, OperationId, PoolId, VolumeId};
+use godwit_proto::id::{GuestId, MigrationId, NodeId, OperationId, PoolId, Timestamp, VolumeId};
 use godwit_proto::migrate::Terms;
 
 use super::changing::disk;
@@ -218,6 +218,14 @@ impl Cluster {
         self.sync();
     }
 
+    /// The state after a recovery from the loss of these nodes, at `now_ms`.
+    pub(crate) fn recovered(&self, lost: &[u8], now_ms: u64) -> State {
+        let (mut state, now) = (self.state().clone(), Timestamp::from_millis(now_ms));
+        let lost = lost.iter().copied().map(node).collect();
+        state.recover(&lost, false, now).unwrap();
+        state
+    }
+
     pub(crate) fn erase(&mut self, number: u8) -> Outcome {
         let id = volume(number);
         self.apply(Command::Resource(ResourceCommand::EraseVolume { id }))
@@ -350,6 +358,17 @@ impl Cluster {
             number,
             ReplicaChange::Report(self.of(number).writer.term, report),
         )
+    }
+
+    /// Ends the scrub of a volume that has no digests.
+    pub(crate) fn scrubbed(&mut self, number: u8, conflict_bytes: u64) {
+        let report = WriterReport::Scrubbed {
+            count: self.of(number).scrub.count,
+            repaired_bytes: 0,
+            conflict_bytes,
+            digests: None,
+        };
+        self.report(number, report).unwrap();
     }
 
     pub(crate) fn admit(&mut self, number: u8, replica: ReplicaId) -> Outcome {

@@ -150,11 +150,8 @@ fn a_replica_is_extended_only_if_it_has_all_of_its_recorded_size() {
         (NEW + 512, Some(new), is_lost),
     ] {
         let replication = cluster.of(1);
-        let replica = (
-            cluster.first_volume(),
-            replication,
-            &replication.replicas[0],
-        );
+        let volume = cluster.first_volume();
+        let replica = (volume, replication, &replication.replicas[0]);
         let found = check_replica(replica, "file", Some(file(length)), header);
         let found = found.map_err(|problem| problem.is_lost);
         assert_eq!(found, expected, "{length} {header:?}");

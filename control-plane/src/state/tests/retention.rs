@@ -9,7 +9,7 @@ use godwit_proto::id::{JobId, Timestamp};
 
 use super::redundancy::{assert_fixed, rollback};
 use super::replicated::{Cluster, VM, node, volume};
-use super::{restored, tasks};
+use super::{assert_refused, restored, tasks};
 use crate::state::Refusal;
 use crate::volumes::{Evidence, Verdict, has_expired, judge};
 
@@ -274,8 +274,7 @@ fn a_memory_snapshot_of_another_cpu_vendor_is_rejected_before_the_stop() {
     let task = rollback(snapshot.id);
     snapshot.cpu_vendor.replace("AuthenticAMD".into()).unwrap();
     cluster.workload.state.table_mut().put(snapshot);
-    let refusal = cluster.begin(task).unwrap_err().to_string();
-    assert!(refusal.contains("--no-start"), "{refusal}");
+    assert_refused(cluster.begin(task), "--no-start");
 }
 
 #[test]

@@ -21,13 +21,8 @@ fn cluster(shares_blocks: bool) -> Cluster {
             shares_blocks,
             ..PoolStatus::default()
         };
-        let report = Box::new(PoolChange::Report(node(number), status));
-        cluster
-            .apply(Command::Resource(ResourceCommand::ChangePool(
-                pool(1),
-                report,
-            )))
-            .unwrap();
+        let report = commands::change_pool(pool(1), PoolChange::Report(node(number), status));
+        cluster.apply(report).unwrap();
     }
     cluster.failover = FailoverPolicy::Never;
     cluster
@@ -162,11 +157,8 @@ fn a_snapshot_does_not_wait_for_a_copy_that_fails() {
         reason: "bad disk".into(),
         is_lost: false,
     };
-    change(
-        &mut cluster,
-        chain[1],
-        ReplicaChange::Unavailable(2, problem),
-    );
+    let fail = ReplicaChange::Unavailable(2, problem);
+    change(&mut cluster, chain[1], fail);
     assert_eq!(add_replicas(&mut cluster, &Space::default()), chain[2..3]);
     assert_eq!(
         seeds_on_second(&cluster, chain[2]),
@@ -279,11 +271,8 @@ fn a_worker_sends_its_snapshots_as_differences_only_from_what_it_has() {
         admit(&mut cluster, id);
         cluster.lead();
         let term = replication(&cluster, id).writer.term;
-        change(
-            &mut cluster,
-            id,
-            ReplicaChange::Report(term, WriterReport::Opened(2)),
-        );
+        let opened = ReplicaChange::Report(term, WriterReport::Opened(2));
+        change(&mut cluster, id, opened);
     }
     cluster.settle();
     assert!(

@@ -3,18 +3,19 @@
 use godwit_proto::api::ProblemKind;
 use godwit_proto::cluster::{
     AccessRole, Command, FailoverPolicy, FeatureLevel, Guest, GuestCommand, GuestControl,
-    MigrationCommand, ObservedState, Owner, Quota, ReplicaChange, Role, StandbyChange as Change,
-    StandbyCommand,
+    ObservedState, Owner, Quota, ReplicaChange, Role, StandbyChange as Change, StandbyCommand,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::id::{Epoch, GuestId, MigrationId};
+use godwit_proto::id::{Epoch, GuestId};
 
+use super::changing::assert_rejected;
+use super::ownership::MIGRATION;
 use super::replicated::{Cluster, VM, node, pool};
 use super::teams::{GIB, Outcome, Teams, grant};
-use super::{commands, restored, tasks};
+use super::{assert_refused, commands, rejected, restored, tasks};
 use crate::controller::desired;
 use crate::scheduler::Purpose;
-use crate::{feature_level, invariants, plan, problems};
+use crate::{feature_level, invariants, plan};
 
 fn tune(guest: GuestId, wants_standby: bool) -> Command {
     commands::tune(guest, |tuning| tuning.wants_standby = wants_standby)
@@ -178,12 +179,7 @@ fn the_entry_that_begins_a_conflict_removes_the_standby() {
     let conflicts: [fn(&mut Cluster) -> Outcome; 17] = [
         |one| one.migrate(2),
         |one| one.migrate(3),
-        |one| {
-            one.apply(Command::Migration(MigrationCommand::PrepareInPlace {
-                migration: MigrationId::from_bytes([1; 16]),
-                guest: VM,
-            }))
-        },
+        |one| one.apply(commands::prepare_in_place(MIGRATION, VM)),
         |one| one.grow(1, 2 * GIB),
         |one| one.change(1, ReplicaChange::MovePool(pool(2))),
         |one| one.begin(tasks::snapshot(VM, "s", true)).map(drop),
@@ -235,10 +231,8 @@ fn a_lost_node_cannot_drop_the_standby_of_its_vm() {
 #[test]
 fn a_recovery_removes_every_standby() {
     for lost in 1..=3 {
-        let mut state = Cluster::armed().workload.state;
-        state
-            .recover(&[node(lost)].into(), false, state.now())
-            .unwrap();
+        let cluster = Cluster::armed();
+        let state = cluster.recovered(&[lost], cluster.state().now().as_millis());
         assert_eq!(state.guest(VM).unwrap().controls.standby.current, None);
         assert_eq!(invariants::check(&state), []);
     }
@@ -252,16 +246,8 @@ fn the_capacity_of_a_standby_is_available_only_to_its_own_vm() {
         id: GuestId::from_bytes([2; 16]),
         ..cluster.vm().clone()
     };
-    let refusal = cluster
-        .state()
-        .check_fits(&other, node(2), Purpose::Start)
-        .unwrap_err();
-    assert!(
-        refusal
-            .to_coded_error()
-            .to_string()
-            .contains("insufficient memory")
-    );
+    let fits = cluster.state().check_fits(&other, node(2), Purpose::Start);
+    assert_rejected(fits, "insufficient memory");
     assert!(plan::survival(cluster.state()).survives());
     cluster.clone().migrate(2).unwrap();
     cluster.lapse(1).unwrap();
@@ -297,21 +283,14 @@ fn a_standby_must_not_take_the_failover_capacity_of_other_vms() {
 #[test]
 fn an_operator_may_turn_on_a_standby_within_the_quota() {
     let mut teams = Teams::new();
-    teams
-        .set_quota(
-            "red",
-            Quota {
-                memory_bytes: Some(3 * GIB),
-                ..Quota::default()
-            },
-        )
-        .unwrap();
+    let quota = Quota {
+        memory_bytes: Some(3 * GIB),
+        ..Quota::default()
+    };
+    teams.set_quota("red", quota).unwrap();
     teams.create_vm("blue/db", None).unwrap();
-    teams.author = Some(
-        teams
-            .identity("ann", &[grant(AccessRole::Operator, "red")])
-            .unwrap(),
-    );
+    let ann = teams.identity("ann", &[grant(AccessRole::Operator, "red")]);
+    teams.author = Some(ann.unwrap());
     for name in ["red/db", "red/web"] {
         teams.create_vm(name, None).unwrap();
         teams.apply(tune(teams.vm(name), true)).unwrap();
@@ -321,62 +300,41 @@ fn an_operator_may_turn_on_a_standby_within_the_quota() {
         .apply(policy(teams.named("red/db"), failover))
         .unwrap();
     assert_eq!(teams.state().used_by("red").memory_bytes, 3 * GIB);
-    let refusal = teams
-        .apply(policy(teams.named("red/web"), failover))
-        .unwrap_err();
-    assert_eq!(refusal.code(), ErrorCode::QuotaExceeded);
+    let refused = teams.apply(policy(teams.named("red/web"), failover));
+    rejected(refused, ErrorCode::QuotaExceeded);
     teams.apply(tune(teams.vm("red/web"), false)).unwrap();
-    let refusal = teams.apply(tune(teams.vm("red/web"), true)).unwrap_err();
-    assert_eq!(refusal.code(), ErrorCode::QuotaExceeded);
+    let refused = teams.apply(tune(teams.vm("red/web"), true));
+    rejected(refused, ErrorCode::QuotaExceeded);
     teams.apply(tune(teams.vm("blue/db"), true)).unwrap_err();
     let takeover = StandbyCommand {
         epoch: Epoch::new(1),
         node: node(1),
         change: Change::TakeOver(1),
     };
-    let refusal = teams
-        .control("red/db", GuestControl::Standby(Box::new(takeover)))
-        .unwrap_err();
-    assert_eq!(refusal.code(), ErrorCode::Denied);
+    let refused = teams.control("red/db", GuestControl::Standby(Box::new(takeover)));
+    rejected(refused, ErrorCode::Denied);
 }
 
 #[test]
 fn unsupported_hardware_is_rejected_before_and_after_a_standby_is_wanted() {
-    let names = |result: Outcome, what: &str| {
-        let text = result.unwrap_err().to_string();
-        assert!(text.contains(&format!("a standby and {what}")), "{text}");
-    };
+    let names_volume = |result: Outcome| assert_refused(result, "a standby and volume red/root");
     let mut teams = Teams::new();
     teams.create_volume("red/root", GIB).unwrap();
     let mut new = teams.new_vm("red/db", Some("red/root"));
     (new.failover, new.tuning.wants_standby) = (teams.cluster.failover, true);
-    names(
-        teams.apply(Command::Guest(GuestCommand::Create(new.clone()))),
-        "volume red/root",
-    );
+    names_volume(teams.apply(Command::Guest(GuestCommand::Create(new.clone()))));
     let disks = std::mem::take(&mut new.template.volumes);
     teams
         .apply(Command::Guest(GuestCommand::Create(new.clone())))
         .unwrap();
-    names(
-        teams.edit("red/db", |vm| vm.volumes.clone_from(&disks)),
-        "volume red/root",
-    );
+    names_volume(teams.edit("red/db", |vm| vm.volumes.clone_from(&disks)));
     teams.start("red/db").unwrap();
-    names(
-        teams.edit("red/db", |vm| vm.volumes = disks),
-        "volume red/root",
-    );
+    names_volume(teams.edit("red/db", |vm| vm.volumes = disks));
     teams.create_vm("red/web", Some("red/root")).unwrap();
-    names(
-        teams.apply(tune(teams.vm("red/web"), true)),
-        "volume red/root",
-    );
+    names_volume(teams.apply(tune(teams.vm("red/web"), true)));
     new.template.hardware.pc.tpm = true;
-    names(
-        teams.apply(Command::Guest(GuestCommand::Create(new))),
-        "a TPM",
-    );
+    let created = teams.apply(Command::Guest(GuestCommand::Create(new)));
+    assert_refused(created, "a standby and a TPM");
 }
 
 #[test]
@@ -390,26 +348,14 @@ fn a_standby_requires_feature_level_4() {
 
 #[test]
 fn a_missing_standby_is_a_problem_until_the_next_one_is_armed() {
-    let detail = |cluster: &Cluster| {
-        let state = cluster.state();
-        let all = problems::of_cluster(state, state.now(), &plan::Survival::default(), &[]);
-        Some(
-            all.into_iter()
-                .find(|one| one.key.kind == ProblemKind::StandbyMissing)?
-                .detail,
-        )
-    };
+    let detail = |cluster: &Cluster| cluster.detail(ProblemKind::StandbyMissing);
     let mut cluster = Cluster::armed();
-    assert_eq!(detail(&cluster), None);
+    assert_eq!(cluster.problems(ProblemKind::StandbyMissing), []);
     cluster.drop_replica(1, 2).unwrap();
-    assert!(
-        detail(&cluster)
-            .unwrap()
-            .contains("node n2: it has no in-sync replica")
-    );
+    assert!(detail(&cluster).contains("node n2: it has no in-sync replica"));
     cluster.sync();
     cluster.standby(2, Change::Assign).unwrap();
-    assert!(detail(&cluster).unwrap().contains("no longer in sync"));
+    assert!(detail(&cluster).contains("no longer in sync"));
 }
 
 #[test]

@@ -4,13 +4,12 @@ use std::time::Duration;
 
 use godwit_proto::api::StallReason;
 use godwit_proto::cluster::{
-    BackupCommand, Command, CordonCause, DrainPlan, DrainWay, FeatureLevel, Forced, GuestCommand,
-    GuestFact, GuestNote, GuestPreferences, GuestReport, Labels, NodeCommand, Object,
-    ObservedState, OwnCordon, PlannedMove, limits,
+    BackupCommand, Command, CordonCause, FeatureLevel, Forced, GuestCommand, GuestFact, GuestNote,
+    GuestPreferences, GuestReport, Labels, NodeCommand, Object, ObservedState, OwnCordon, limits,
 };
 use godwit_proto::id::OperationId;
-use godwit_proto::migrate::Terms;
 
+use super::commands::stop_within;
 use super::replicated::{Cluster, VM, node};
 use super::{commands, restored, tasks};
 use crate::feature_level::requirement;
@@ -33,14 +32,6 @@ fn apply_as(cluster: &mut Cluster, actor: &str, command: Command) {
 
 fn cause(cluster: &Cluster, number: u8) -> Option<CordonCause> {
     cluster.state().node(node(number))?.cordon_cause()
-}
-
-fn stop_within(grace_seconds: u32) -> Command {
-    Command::Guest(GuestCommand::StopWithin {
-        guest: VM,
-        grace_seconds,
-        expected: None,
-    })
 }
 
 fn report(cluster: &Cluster, state: ObservedState, note: GuestNote) -> Command {
@@ -126,8 +117,8 @@ fn text_is_converted_when_the_level_rises() {
 #[test]
 fn a_grace_period_and_a_stall_outlast_the_event_history_but_not_the_process() {
     let [released, mut cluster] = LEVELS.map(running);
-    assert!(cluster.apply(stop_within(86_401)).is_err());
-    for command in [stalled(FeatureLevel::OPERATIONS), stop_within(300)] {
+    assert!(cluster.apply(stop_within(VM, 86_401)).is_err());
+    for command in [stalled(FeatureLevel::OPERATIONS), stop_within(VM, 300)] {
         assert!(requirement(released.state(), &command).is_some());
         cluster.apply(command).unwrap();
     }
@@ -219,30 +210,12 @@ fn an_urgent_drain_waits_for_neither_a_snapshot_nor_a_rollback() {
     let migrations = |cluster: &Cluster| {
         [false, true].map(|urgent| {
             let mut cluster = cluster.clone();
-            let plan = DrainPlan {
-                node: node(1),
-                operation: OperationId::from_bytes(cluster.new_id()),
-                way: DrainWay::Out,
-                terms: Terms {
-                    urgent,
-                    ..Terms::default()
-                },
-                parallel: None,
-                moves: vec![PlannedMove {
-                    guest: VM,
-                    target: node(2),
-                    epoch: None,
-                    departure: None,
-                }],
-            };
+            let operation = OperationId::from_bytes(cluster.new_id());
+            let mut plan = commands::drain_plan(node(1), operation, [(VM, node(2))]);
+            plan.terms.urgent = urgent;
             cluster.drain(1, false).unwrap();
-            let round = plan::drain_round(
-                cluster.state(),
-                &Space::default(),
-                node(1),
-                Some(&plan),
-                &Default::default(),
-            );
+            let (state, space) = (cluster.state(), Space::default());
+            let round = plan::drain_round(state, &space, node(1), Some(&plan), &[].into());
             round.plan.steps.len()
         })
     };

@@ -7,7 +7,7 @@ mod waiting;
 use std::collections::BTreeMap;
 
 use godwit_proto::api::{GuestLoad, HostLoad};
-use godwit_proto::cluster::{Command, FailoverPolicy, MigrationCommand, RebalanceCommand};
+use godwit_proto::cluster::{Command, FailoverPolicy, NewGuest, RebalanceCommand};
 use godwit_proto::id::{GuestId, RebalanceId};
 
 use super::*;
@@ -41,12 +41,7 @@ impl Cluster {
     }
 
     /// Starts a VM with one vCPU and no failover.
-    fn vm(
-        &mut self,
-        node: usize,
-        demand: u32,
-        change: impl FnOnce(&mut godwit_proto::cluster::NewGuest),
-    ) -> GuestId {
+    fn vm(&mut self, node: usize, demand: u32, change: impl FnOnce(&mut NewGuest)) -> GuestId {
         let mut new = self
             .world
             .new_guest(&format!("vm{}", self.demand.len()), &[]);
@@ -115,8 +110,25 @@ impl Cluster {
         plan(self.state(), &Space::default(), &self.loads(), request)
     }
 
+    /// The moves for the default request, `seconds` from now, after `change`.
+    fn moves_for(&self, seconds: u64, change: impl FnOnce(&mut Request)) -> Vec<RebalanceMove> {
+        let mut request = self.request(seconds);
+        change(&mut request);
+        self.plan_for(request).moves
+    }
+
     fn plan(&self) -> Proposal {
         self.plan_for(self.request(0))
+    }
+
+    fn make_room(&self, new: &NewGuest) -> Vec<RebalanceMove> {
+        let (state, loads) = (self.state(), self.loads());
+        make_room(
+            state,
+            (&Space::default(), &loads),
+            &state.preview(new),
+            None,
+        )
     }
 
     /// Carries out the moves as the leader does.
@@ -137,18 +149,9 @@ impl Cluster {
             );
             for (guest, prepare) in round.start {
                 self.world.apply(Command::Migration(prepare));
-                let found = self
-                    .state()
-                    .migration_of(self.state().guest(guest).unwrap())
-                    .unwrap();
-                let (migration, epoch) = (found.id, found.successor);
-                self.world.apply(commands::open_window(migration));
-                self.world
-                    .apply(Command::Migration(MigrationCommand::Complete {
-                        migration,
-                        epoch,
-                        receipt: Some("{}".into()),
-                    }));
+                let state = self.state();
+                let migration = state.migration_of(state.guest(guest).unwrap()).unwrap().id;
+                self.world.workload.migrate(migration);
             }
         }
         id

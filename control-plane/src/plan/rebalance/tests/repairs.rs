@@ -1,6 +1,6 @@
 //! Migrations for placement rules, failover capacity, packing, and VMs that fit nowhere.
 
-use godwit_proto::cluster::{MoveReason, NewGuest, RuleKind, Scope, Strength};
+use godwit_proto::cluster::{MoveReason, RuleKind, Scope, Strength};
 
 use super::*;
 
@@ -82,12 +82,7 @@ fn packing_empties_nodes_but_keeps_failover_capacity_and_headroom() {
             cluster.vm(vm % 4, demand, protected(size));
         }
         assert_eq!(cluster.plan().moves, []);
-        let moves = cluster
-            .plan_for(Request {
-                pack: true,
-                ..cluster.request(0)
-            })
-            .moves;
+        let moves = cluster.moves_for(0, |request| request.pack = true);
         if !moves.is_empty() {
             cluster.carry_out(moves);
         }
@@ -96,11 +91,7 @@ fn packing_empties_nodes_but_keeps_failover_capacity_and_headroom() {
             [],
             "nothing is spread again"
         );
-        cluster
-            .counts()
-            .into_iter()
-            .filter(|count| *count > 0)
-            .count()
+        cluster.counts().iter().filter(|count| **count > 0).count()
     };
     assert_eq!(counts_after(50, 1), 2);
     assert_eq!(counts_after(50, 3), 3);
@@ -114,19 +105,12 @@ fn room_is_made_for_a_vm_that_fits_nowhere() {
     cluster.vm(0, 10, gib(5));
     cluster.vm(1, 10, gib(12));
     let mut new = cluster.world.new_guest("large", &[]);
-    let room = |cluster: &Cluster, new: &NewGuest| {
-        make_room(
-            cluster.state(),
-            (&Space::default(), &cluster.loads()),
-            &cluster.state().preview(new),
-            None,
-        )
-    };
+
     for (size, moves) in [(8, 0), (12, 0), (11, 1)] {
         gib(size)(&mut new);
-        assert_eq!(room(&cluster, &new).len(), moves, "{size} GiB");
+        assert_eq!(cluster.make_room(&new).len(), moves, "{size} GiB");
     }
-    let moves = room(&cluster, &new);
+    let moves = cluster.make_room(&new);
     assert_eq!(
         (moves[0].guest, moves[0].reason),
         (small, MoveReason::MakeRoom)
@@ -155,14 +139,6 @@ fn room_is_not_made_by_moving_the_vm_that_the_new_one_must_run_next_to() {
     );
     let mut new = cluster.world.new_guest("web", &service);
     gib(5)(&mut new);
-    let moves = make_room(
-        cluster.state(),
-        (&Space::default(), &cluster.loads()),
-        &cluster.state().preview(&new),
-        None,
-    );
-    assert_eq!(
-        moves.iter().map(|one| one.guest).collect::<Vec<_>>(),
-        [other]
-    );
+    let moves = cluster.make_room(&new);
+    assert_eq!(Vec::from_iter(moves.iter().map(|one| one.guest)), [other]);
 }

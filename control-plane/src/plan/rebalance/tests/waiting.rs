@@ -129,14 +129,8 @@ fn pinned_vms_stay() {
     let vms = cluster.vms(0, 7, 1000);
     vms[1..].iter().for_each(|vm| cluster.pin(*vm));
     let proposal = cluster.plan();
-    assert_eq!(
-        proposal
-            .moves
-            .iter()
-            .map(|one| one.guest)
-            .collect::<Vec<_>>(),
-        [vms[0]]
-    );
+    let moved = proposal.moves.iter().map(|one| one.guest);
+    assert_eq!(Vec::from_iter(moved), [vms[0]]);
     assert!(proposal.notes[0].contains("pinned: 6"), "{proposal:?}");
 }
 
@@ -156,24 +150,14 @@ fn a_vm_stays_for_its_cooldown() {
         .vms(target, 4, 1000)
         .into_iter()
         .for_each(|vm| cluster.pin(vm));
-    let planned = |request| cluster.plan_for(request).moves.len();
-    assert_eq!(planned(cluster.request(3000)), 0);
-    assert_eq!(planned(cluster.request(3700)), 1);
-    assert_eq!(
-        planned(Request {
-            ignores_cooldown: true,
-            ..cluster.request(3000)
-        }),
-        1
-    );
-    assert_eq!(
-        planned(Request {
-            ignores_cooldown: true,
-            ..cluster.request(10)
-        }),
-        0,
-        "the figures predate the migration"
-    );
+    let planned = |seconds, ignores_cooldown| {
+        let moves = cluster.moves_for(seconds, |it| it.ignores_cooldown = ignores_cooldown);
+        moves.len()
+    };
+    assert_eq!(planned(3000, false), 0);
+    assert_eq!(planned(3700, false), 1);
+    assert_eq!(planned(3000, true), 1);
+    assert_eq!(planned(10, true), 0, "the figures predate the migration");
 }
 
 #[test]
@@ -187,15 +171,7 @@ fn a_migration_that_costs_more_than_it_gains_is_not_planned() {
         memory: 1e5,
         disk: 1e5,
     };
-    assert_eq!(
-        cluster
-            .plan_for(Request {
-                rates,
-                ..cluster.request(0)
-            })
-            .moves,
-        []
-    );
+    assert_eq!(cluster.moves_for(0, |request| request.rates = rates), []);
 }
 
 #[test]
@@ -208,9 +184,7 @@ fn unsuitable_nodes_are_no_targets() {
                 .lose_kvm(cluster.nodes[1], 2)
                 .unwrap();
         },
-        |cluster| {
-            cluster.world.apply(commands::cordon(cluster.nodes[1], ""));
-        },
+        |cluster| cluster.world.apply(commands::cordon(cluster.nodes[1], "")),
         |cluster| {
             cluster.world.rule(
                 "together",
