@@ -107,7 +107,7 @@ struct Place(Arc<Clients>);
 
 impl Drop for Place {
     fn drop(&mut self) {
-        let mut state = self.0.state();
+        let mut state = locked(&self.0.state);
         state.connected -= 1;
         state.since = Instant::now();
         self.0.changed.notify_all();

@@ -203,7 +203,7 @@ mod tests {
         assert_eq!(priorities(&runtime), [usual; 2]);
         assert_eq!(priority_now(), usual);
         drop(runtime);
-        assert!(threads.0.state().running.is_empty());
+        assert!(locked(&threads.0.state).running.is_empty());
     }
 
     /// Keeps `kept` threads of `runtime`, as if others had the processors, until the migration has noticed.
@@ -221,12 +221,12 @@ mod tests {
         }
         threads.let_guests_go_first(true);
         let deadline = Instant::now() + Duration::from_secs(30);
-        while threads.0.state().guests_first && Instant::now() < deadline {
+        while locked(&threads.0.state).guests_first && Instant::now() < deadline {
             thread::sleep(STARVED / 10);
         }
         over.wait();
         // Threads that may not return never begin.
-        assert_eq!(threads.0.state().starved, may_return(usual));
+        assert_eq!(locked(&threads.0.state).starved, may_return(usual));
         threads.let_guests_go_first(true);
         assert_eq!(priorities(runtime), [usual; 2]);
     }
