@@ -40,13 +40,13 @@ impl<T> Labeled<'_, '_, T> {
         &mut self,
         name: &str,
         help: &str,
-        unit: Option<Unit>,
+        unit: Option<&Unit>,
         value: impl Fn(&T) -> Option<N>,
     ) -> fmt::Result
     where
         ConstGauge<N>: EncodeMetric,
     {
-        let (unit, kind) = (unit.as_ref(), MetricType::Gauge);
+        let kind = MetricType::Gauge;
         let mut metric = self.encoder.encode_descriptor(name, help, unit, kind)?;
         for (of, object) in &self.objects {
             if let Some(value) = value(object) {
@@ -58,8 +58,8 @@ impl<T> Labeled<'_, '_, T> {
     }
 }
 
-fn bytes_per_second() -> Option<Unit> {
-    Some(Unit::Other("bytes_per_second".into()))
+fn bytes_per_second() -> Unit {
+    Unit::Other("bytes_per_second".into())
 }
 
 /// Collects what the guests of a node use and how far their migrations are, at each scrape.
@@ -81,7 +81,7 @@ impl Collector for VmCollector {
         vms.gauge(
             "guest_resident",
             "Resident memory of each VM on this node",
-            Some(Unit::Bytes),
+            Some(&Unit::Bytes),
             |usage| Some(usage.resident_bytes),
         )?;
         let (name, help) = (
@@ -98,25 +98,25 @@ impl Collector for VmCollector {
         vms.gauge(
             "guest_dirty",
             "Dirty rate of each VM on this node, in whole pages, estimated by sampling",
-            bytes_per_second(),
+            Some(&bytes_per_second()),
             |usage| usage.dirty_bytes_per_second,
         )?;
         vms.gauge(
             "guest_memory_size",
             "Memory that the guest of each VM on this node has, as its balloon driver reports",
-            Some(Unit::Bytes),
+            Some(&Unit::Bytes),
             |usage| Some(usage.guest_memory?.total_bytes),
         )?;
         vms.gauge(
             "guest_memory_available",
             "Memory that the guest of each VM on this node could use without swapping",
-            Some(Unit::Bytes),
+            Some(&Unit::Bytes),
             |usage| Some(usage.guest_memory?.available_bytes),
         )?;
         vms.gauge(
             "guest_balloon",
             "Memory that each VM on this node has given up because the node is short of memory",
-            Some(Unit::Bytes),
+            Some(&Unit::Bytes),
             |usage| Some(usage.guest_memory?.balloon_bytes),
         )?;
         vms.gauge(
@@ -129,19 +129,19 @@ impl Collector for VmCollector {
         vms.gauge(
             "guest_standby_sent",
             "Traffic from each VM on this node to its standby",
-            bytes_per_second(),
+            Some(&bytes_per_second()),
             |usage| Some(standby(usage)?.sent_bytes_per_second),
         )?;
         vms.gauge(
             "guest_standby_latency",
             "Average time for which each VM on this node holds its output for its standby",
-            Some(Unit::Seconds),
+            Some(&Unit::Seconds),
             |usage| Some(standby(usage)?.added_latency_us? as f64 / 1e6),
         )?;
         vms.gauge(
             "guest_standby_pause",
             "Average pause per checkpoint of each VM on this node",
-            Some(Unit::Seconds),
+            Some(&Unit::Seconds),
             |usage| Some(standby(usage)?.pause_us? as f64 / 1e6),
         )?;
         let (name, help) = (
@@ -165,19 +165,19 @@ impl Collector for VmCollector {
         departures.gauge(
             "migration_data_remaining",
             "Memory left to send in the current round of each outgoing migration",
-            Some(Unit::Bytes),
+            Some(&Unit::Bytes),
             |progress| Some(progress.remaining_pages * PAGE as u64),
         )?;
         departures.gauge(
             "migration_transfer",
             "Transfer rate of each outgoing migration",
-            bytes_per_second(),
+            Some(&bytes_per_second()),
             |progress| Some(progress.link_rate as u64),
         )?;
         departures.gauge(
             "migration_dirty",
             "Dirty rate of the VM in each outgoing migration, in whole pages",
-            bytes_per_second(),
+            Some(&bytes_per_second()),
             |progress| Some((progress.dirty_rate * PAGE) as u64),
         )
     }
@@ -274,13 +274,13 @@ impl HostCollector {
         pools.gauge(
             "pool_capacity",
             "Size of a pool's file system on this node",
-            Some(Unit::Bytes),
+            Some(&Unit::Bytes),
             |room| Some(room.total_bytes),
         )?;
         pools.gauge(
             "pool_free",
             "Free space of a pool on this node",
-            Some(Unit::Bytes),
+            Some(&Unit::Bytes),
             |room| Some(room.free_bytes),
         )
     }

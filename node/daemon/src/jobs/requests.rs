@@ -16,7 +16,7 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 
 use super::Jobs;
-use crate::rpc::peer::{ask, ask_for_document, peer_of, wrong_answer};
+use crate::rpc::peer::{ask_for_document, peer_of, wrong_answer};
 use crate::storage::growth::prepare_growth;
 use crate::threads::run_blocking;
 

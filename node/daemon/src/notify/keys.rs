@@ -1,6 +1,6 @@
 //! Seals the settings of receivers. Their keys are stored, backed up and cleaned up with those of backup targets.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
