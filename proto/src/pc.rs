@@ -19,6 +19,7 @@ pub struct PcOptions {
 
 keywords! {
     /// The devices that a VM has besides those that were requested.
+    #[derive(Default)]
     pub enum MachineType {
         /// Only what Linux and the firmware need.
         #[default]
@@ -30,6 +31,7 @@ keywords! {
 
 keywords! {
     /// The time that a VM's RTC shows at a start.
+    #[derive(Default)]
     pub enum RtcBase {
         /// UTC.
         #[default]

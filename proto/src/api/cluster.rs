@@ -513,20 +513,15 @@ impl Configure {
             replication: (replication != current).then_some(replication),
             rebalance: (rebalance != settings.rebalance).then_some(rebalance),
             boot: (boot != settings.boot).then_some(boot),
-            nat_tunnel: self.nat_tunnel.filter(|new| *new != settings.nat_tunnel),
-            migration_transport: self
-                .migration_transport
-                .filter(|new| *new != settings.migration_transport),
-            image_mirror: self
-                .image_mirror
-                .clone()
-                .filter(|new| *new != settings.image_mirror),
-            on_host_fault: self
-                .on_host_fault
-                .filter(|new| *new != settings.on_host_fault),
-            cpu_grouping: self
-                .cpu_grouping
-                .filter(|new| *new != settings.cpu_grouping),
+            nat_tunnel: changed(self.nat_tunnel, &settings.nat_tunnel),
+            migration_transport: changed(self.migration_transport, &settings.migration_transport),
+            image_mirror: changed(self.image_mirror.clone(), &settings.image_mirror),
+            on_host_fault: changed(self.on_host_fault, &settings.on_host_fault),
+            cpu_grouping: changed(self.cpu_grouping, &settings.cpu_grouping),
         }
     }
+}
+
+fn changed<T: PartialEq>(wanted: Option<T>, current: &T) -> Option<T> {
+    wanted.filter(|wanted| wanted != current)
 }

@@ -36,43 +36,21 @@ pub struct Image {
     pub provisioning: Provisioning,
 }
 
-/// The boot method for an image from which no Linux kernel can be extracted.
-#[derive(
-    rkyv::Archive,
-    rkyv::Serialize,
-    rkyv::Deserialize,
-    Clone,
-    Copy,
-    Debug,
-    PartialEq,
-    Eq,
-    Serialize,
-    Deserialize,
-)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[serde(rename_all = "kebab-case")]
-pub enum Startup {
-    /// UEFI firmware, which finds a boot loader in the image.
-    Firmware,
-    /// The image boots only with `firmware: "bios"`, or contains only data.
-    Nothing,
+keywords! {
+    /// The boot method for an image from which no Linux kernel can be extracted.
+    pub enum Startup {
+        /// UEFI firmware, which finds a boot loader in the image.
+        Firmware = "firmware",
+        /// The image boots only with `firmware: "bios"`, or contains only data.
+        Nothing = "nothing",
+    }
 }
 
 impl Startup {
-    /// The name, as in JSON.
-    #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Firmware => "firmware",
-            Self::Nothing => "nothing",
-        }
-    }
-
     /// The one with this name.
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
-        let all = [Self::Firmware, Self::Nothing];
-        all.into_iter().find(|one| one.name() == name)
+        name.parse().ok()
     }
 }
 

@@ -4,42 +4,17 @@ use serde::{Deserialize, Serialize};
 
 use super::{Failure, Named, Resource, Time, is_false};
 
-/// How consistent a snapshot, clone or backup is.
-#[derive(
-    rkyv::Archive,
-    rkyv::Serialize,
-    rkyv::Deserialize,
-    Clone,
-    Copy,
-    Debug,
-    PartialEq,
-    Eq,
-    Serialize,
-    Deserialize,
-)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[serde(rename_all = "kebab-case")]
-pub enum Consistency {
-    /// The disks are as after a power cut.
-    Crash,
-    /// The guest agent had frozen the file systems.
-    FileSystem,
-    /// The VM was stopped.
-    Stopped,
-    /// The memory is included.
-    Memory,
-}
-
-impl Consistency {
-    /// The name, as in JSON.
-    #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Crash => "crash",
-            Self::FileSystem => "file-system",
-            Self::Stopped => "stopped",
-            Self::Memory => "memory",
-        }
+keywords! {
+    /// How consistent a snapshot, clone or backup is.
+    pub enum Consistency {
+        /// The disks are as after a power cut.
+        Crash = "crash",
+        /// The guest agent had frozen the file systems.
+        FileSystem = "file-system",
+        /// The VM was stopped.
+        Stopped = "stopped",
+        /// The memory is included.
+        Memory = "memory",
     }
 }
 

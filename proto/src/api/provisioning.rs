@@ -2,35 +2,23 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The program in a guest that reads the seed volume.
-#[derive(
-    rkyv::Archive,
-    rkyv::Serialize,
-    rkyv::Deserialize,
-    Clone,
-    Copy,
-    Debug,
-    PartialEq,
-    Eq,
-    Serialize,
-    Deserialize,
-)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[serde(rename_all = "kebab-case")]
-pub enum Provisioner {
-    /// cloud-init.
-    CloudInit,
-    /// cloud-init with netplan. By default, the seed enables DHCP on every NIC, and the guest waits for it. Use
-    /// `cloud-init` for a VM without a NIC, or with a NIC that has no DHCP server.
-    CloudInitNetplan,
-    /// FreeBSD's nuageinit.
-    Nuageinit,
-    /// Alpine's tiny-cloud.
-    TinyCloud,
-    /// Ignition, in Flatcar and Fedora CoreOS.
-    Ignition,
-    /// Talos Linux.
-    Talos,
+keywords! {
+    /// The program in a guest that reads the seed volume.
+    pub enum Provisioner {
+        /// cloud-init.
+        CloudInit = "cloud-init",
+        /// cloud-init with netplan. By default, the seed enables DHCP on every NIC, and the guest waits for it. Use
+        /// `cloud-init` for a VM without a NIC, or with a NIC that has no DHCP server.
+        CloudInitNetplan = "cloud-init-netplan",
+        /// FreeBSD's nuageinit.
+        Nuageinit = "nuageinit",
+        /// Alpine's tiny-cloud.
+        TinyCloud = "tiny-cloud",
+        /// Ignition, in Flatcar and Fedora CoreOS.
+        Ignition = "ignition",
+        /// Talos Linux.
+        Talos = "talos",
+    }
 }
 
 impl Provisioner {
@@ -44,23 +32,10 @@ impl Provisioner {
         Self::Talos,
     ];
 
-    /// The name, as in JSON.
-    #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::CloudInit => "cloud-init",
-            Self::CloudInitNetplan => "cloud-init-netplan",
-            Self::Nuageinit => "nuageinit",
-            Self::TinyCloud => "tiny-cloud",
-            Self::Ignition => "ignition",
-            Self::Talos => "talos",
-        }
-    }
-
     /// The provisioner with this name.
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|one| one.name() == name)
+        name.parse().ok()
     }
 }
 

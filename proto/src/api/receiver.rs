@@ -47,30 +47,18 @@ impl fmt::Debug for CreateReceiver {
     }
 }
 
-/// The protocol of a receiver.
-#[derive(
-    Clone,
-    Copy,
-    Debug,
-    PartialEq,
-    Eq,
-    Serialize,
-    Deserialize,
-    rkyv::Archive,
-    rkyv::Serialize,
-    rkyv::Deserialize,
-)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[serde(rename_all = "kebab-case")]
-pub enum ReceiverType {
-    /// A webhook that accepts a `Notification` in JSON.
-    Webhook,
-    /// A Slack-compatible incoming webhook.
-    Slack,
-    /// A topic of an ntfy server.
-    Ntfy,
-    /// A mail server.
-    Smtp,
+keywords! {
+    /// The protocol of a receiver.
+    pub enum ReceiverType {
+        /// A webhook that accepts a `Notification` in JSON.
+        Webhook = "webhook",
+        /// A Slack-compatible incoming webhook.
+        Slack = "slack",
+        /// A topic of an ntfy server.
+        Ntfy = "ntfy",
+        /// A mail server.
+        Smtp = "smtp",
+    }
 }
 
 /// A receiver of notifications.

@@ -40,28 +40,16 @@ pub struct RetainedCopy {
     pub deleting: bool,
 }
 
-/// Why a copy of a volume was replaced.
-#[derive(
-    Clone,
-    Copy,
-    Debug,
-    PartialEq,
-    Eq,
-    Serialize,
-    Deserialize,
-    rkyv::Archive,
-    rkyv::Serialize,
-    rkyv::Deserialize,
-)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[serde(rename_all = "kebab-case")]
-pub enum RetentionReason {
-    /// The VM was rolled back to a snapshot.
-    Rollback,
-    /// The replica was out of sync.
-    Stale,
-    /// The replica may have the only good version of some data, or another one was recovered in its place.
-    Disputed,
+keywords! {
+    /// Why a copy of a volume was replaced.
+    pub enum RetentionReason {
+        /// The VM was rolled back to a snapshot.
+        Rollback = "rollback",
+        /// The replica was out of sync.
+        Stale = "stale",
+        /// The replica may have the only good version of some data, or another one was recovered in its place.
+        Disputed = "disputed",
+    }
 }
 
 /// `POST /v1/retained-copies/{retained-copy}/restore`: the volume to create.

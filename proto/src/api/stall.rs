@@ -26,38 +26,17 @@ impl From<&crate::cluster::GuestStall> for Stall {
     }
 }
 
-/// The cause of a stall.
-#[derive(
-    Clone,
-    Copy,
-    Debug,
-    PartialEq,
-    Eq,
-    Serialize,
-    Deserialize,
-    rkyv::Archive,
-    rkyv::Serialize,
-    rkyv::Deserialize,
-)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[serde(rename_all = "kebab-case")]
-pub enum StallReason {
-    /// The pool that holds one of the VM's disks is full.
-    NoSpace,
-    /// The source of the VM's post-copy migration is not sending the missing memory.
-    PostCopy,
+keywords! {
+    /// The cause of a stall.
+    pub enum StallReason {
+        /// The pool that holds one of the VM's disks is full.
+        NoSpace = "no-space",
+        /// The source of the VM's post-copy migration is not sending the missing memory.
+        PostCopy = "post-copy",
+    }
 }
 
 impl StallReason {
     /// All reasons.
     pub const ALL: [Self; 2] = [Self::NoSpace, Self::PostCopy];
-
-    /// The name in JSON and in metrics.
-    #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::NoSpace => "no-space",
-            Self::PostCopy => "post-copy",
-        }
-    }
 }

@@ -7,41 +7,16 @@ use crate::id::{IdentityId, ProjectId, Timestamp};
 use crate::record::Kind;
 use crate::{api, record};
 
-/// What an identity may do. Each role includes the ones before it.
-#[derive(
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-    Clone,
-    Copy,
-    Debug,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[serde(rename_all = "kebab-case")]
-pub enum AccessRole {
-    /// Reads configuration and status, but no data of VMs.
-    Viewer,
-    /// Creates, changes and uses VMs and their data.
-    Operator,
-    /// Also manages access and, in the cluster, nodes, pools, networks and quotas.
-    Admin,
-}
-
-impl AccessRole {
-    /// Its name in the API.
-    #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Viewer => "viewer",
-            Self::Operator => "operator",
-            Self::Admin => "admin",
-        }
+keywords! {
+    /// What an identity may do. Each role includes the ones before it.
+    #[derive(PartialOrd, Ord)]
+    pub enum AccessRole {
+        /// Reads configuration and status, but no data of VMs.
+        Viewer = "viewer",
+        /// Creates, changes and uses VMs and their data.
+        Operator = "operator",
+        /// Also manages access and, in the cluster, nodes, pools, networks and quotas.
+        Admin = "admin",
     }
 }
 

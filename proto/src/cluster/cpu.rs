@@ -169,28 +169,16 @@ pub struct CpuBaseline {
 }
 record!(CpuBaseline, Kind::CpuBaseline, version = 1);
 
-/// Which hosts of a CPU vendor share a baseline.
-#[derive(
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-    Clone,
-    Copy,
-    Debug,
-    Default,
-    PartialEq,
-    Eq,
-)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[serde(rename_all = "kebab-case")]
-pub enum CpuGrouping {
-    /// Each x86-64 level has its own. A running VM can migrate to newer hosts, but not to older ones.
-    #[default]
-    Generation,
-    /// All share one, so the oldest host limits the features of all VMs.
-    Vendor,
+keywords! {
+    /// Which hosts of a CPU vendor share a baseline.
+    #[derive(Default)]
+    pub enum CpuGrouping {
+        /// Each x86-64 level has its own. A running VM can migrate to newer hosts, but not to older ones.
+        #[default]
+        Generation = "generation",
+        /// All share one, so the oldest host limits the features of all VMs.
+        Vendor = "vendor",
+    }
 }
 
 impl CpuFeatures {

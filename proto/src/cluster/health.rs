@@ -87,28 +87,16 @@ pub enum NetworkFault {
     Mtu,
 }
 
-/// What the cluster does with a VM whose network or storage has failed on its node.
-#[derive(
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-    Clone,
-    Copy,
-    Debug,
-    Default,
-    PartialEq,
-    Eq,
-)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[serde(rename_all = "kebab-case")]
-pub enum HostFaultPolicy {
-    /// Report the problem, and migrate the VM to a healthy node.
-    #[default]
-    Migrate,
-    /// Only report the problem.
-    Alert,
+keywords! {
+    /// What the cluster does with a VM whose network or storage has failed on its node.
+    #[derive(Default)]
+    pub enum HostFaultPolicy {
+        /// Report the problem, and migrate the VM to a healthy node.
+        #[default]
+        Migrate = "migrate",
+        /// Only report the problem.
+        Alert = "alert",
+    }
 }
 
 /// A period in which HA VMs keep running without a quorum, and do not fail over.
@@ -138,30 +126,18 @@ impl HaPause {
     }
 }
 
-/// The progress of an HA pause.
-#[derive(
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-    Clone,
-    Copy,
-    Debug,
-    PartialEq,
-    Eq,
-)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[serde(rename_all = "kebab-case")]
-pub enum HaPausePhase {
-    /// Not every node has confirmed its extended lease yet.
-    Starting,
-    /// No lease can expire.
-    Active,
-    /// HA is resuming, and not every node has given up its extended lease yet.
-    Ending,
-    /// The same, but an administrator has stated that the silent nodes are powered off.
-    EndingByForce,
+keywords! {
+    /// The progress of an HA pause.
+    pub enum HaPausePhase {
+        /// Not every node has confirmed its extended lease yet.
+        Starting = "starting",
+        /// No lease can expire.
+        Active = "active",
+        /// HA is resuming, and not every node has given up its extended lease yet.
+        Ending = "ending",
+        /// The same, but an administrator has stated that the silent nodes are powered off.
+        EndingByForce = "ending-by-force",
+    }
 }
 
 /// The extension of a node's lease for an HA pause.

@@ -168,30 +168,18 @@ pub enum Scheduling {
     },
 }
 
-/// Why a node is cordoned.
-#[derive(
-    Archive,
-    Serialize,
-    Deserialize,
-    Clone,
-    Copy,
-    Debug,
-    PartialEq,
-    Eq,
-    serde::Serialize,
-    serde::Deserialize,
-)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[serde(rename_all = "kebab-case")]
-pub enum CordonCause {
-    /// A user requested it.
-    Requested,
-    /// Its drain has completed.
-    Drained,
-    /// Its drain was aborted.
-    DrainAborted,
-    /// Its host is shutting down. The node uncordons itself when it is back.
-    HostShutdown,
+keywords! {
+    /// Why a node is cordoned.
+    pub enum CordonCause {
+        /// A user requested it.
+        Requested = "requested",
+        /// Its drain has completed.
+        Drained = "drained",
+        /// Its drain was aborted.
+        DrainAborted = "drain-aborted",
+        /// Its host is shutting down. The node uncordons itself when it is back.
+        HostShutdown = "host-shutdown",
+    }
 }
 
 /// A change of a node's cordon on its own behalf. It never replaces or lifts an operator's cordon or drain.

@@ -57,34 +57,22 @@ pub struct RebalanceMove {
     pub outcome: MoveOutcome,
 }
 
-/// What a migration of a rebalance is for.
-#[derive(
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-    Clone,
-    Copy,
-    Debug,
-    PartialEq,
-    Eq,
-)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[serde(rename_all = "kebab-case")]
-pub enum MoveReason {
-    /// vCPUs on the source wait for a CPU.
-    CpuWait,
-    /// The source is short of memory.
-    MemoryPressure,
-    /// The VM violates a placement rule.
-    Rule,
-    /// The VMs of a failed node could not all restart (N+1).
-    FailoverCapacity,
-    /// The source is emptied so that it can be powered off.
-    Pack,
-    /// A stopped VM needs capacity on the source.
-    MakeRoom,
+keywords! {
+    /// What a migration of a rebalance is for.
+    pub enum MoveReason {
+        /// vCPUs on the source wait for a CPU.
+        CpuWait = "cpu-wait",
+        /// The source is short of memory.
+        MemoryPressure = "memory-pressure",
+        /// The VM violates a placement rule.
+        Rule = "rule",
+        /// The VMs of a failed node could not all restart (N+1).
+        FailoverCapacity = "failover-capacity",
+        /// The source is emptied so that it can be powered off.
+        Pack = "pack",
+        /// A stopped VM needs capacity on the source.
+        MakeRoom = "make-room",
+    }
 }
 
 /// The result of a migration of a rebalance.

@@ -104,50 +104,37 @@ pub struct PendingOutage {
     pub is_reboot: bool,
 }
 
-/// The step of a node in a roll.
-#[derive(
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-    Clone,
-    Copy,
-    Debug,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[serde(rename_all = "kebab-case")]
-pub enum RollStep {
-    /// It waits for its turn, and then for the driver.
-    Pending,
-    /// The driver has requested its drain, and the leader checks whether that is safe.
-    DrainRequested,
-    /// It is cordoned, so that no VM migrates within the batch.
-    Cordoned,
-    /// Its VMs are migrating away.
-    Draining,
-    /// It is empty, and waits for the driver.
-    Drained,
-    /// The driver has requested the next command, and the leader checks whether the node may go down.
-    CommandRequested,
-    /// The driver may run the command.
-    CommandGranted,
-    /// The command has succeeded, and the node is about to reboot.
-    Rebooting,
-    /// It has gone down for the reboot.
-    Down,
-    /// Its daemon restarts with the installed binary.
-    Restarting,
-    /// It has to stay up, and its replicas have to resync.
-    Returning,
-    /// Its VMs are migrating back.
-    Restoring,
-    /// It is complete.
-    Done,
+keywords! {
+    /// The step of a node in a roll.
+    #[derive(PartialOrd, Ord)]
+    pub enum RollStep {
+        /// It waits for its turn, and then for the driver.
+        Pending = "pending",
+        /// The driver has requested its drain, and the leader checks whether that is safe.
+        DrainRequested = "drain-requested",
+        /// It is cordoned, so that no VM migrates within the batch.
+        Cordoned = "cordoned",
+        /// Its VMs are migrating away.
+        Draining = "draining",
+        /// It is empty, and waits for the driver.
+        Drained = "drained",
+        /// The driver has requested the next command, and the leader checks whether the node may go down.
+        CommandRequested = "command-requested",
+        /// The driver may run the command.
+        CommandGranted = "command-granted",
+        /// The command has succeeded, and the node is about to reboot.
+        Rebooting = "rebooting",
+        /// It has gone down for the reboot.
+        Down = "down",
+        /// Its daemon restarts with the installed binary.
+        Restarting = "restarting",
+        /// It has to stay up, and its replicas have to resync.
+        Returning = "returning",
+        /// Its VMs are migrating back.
+        Restoring = "restoring",
+        /// It is complete.
+        Done = "done",
+    }
 }
 
 /// The step of a VM in an upgrade.

@@ -107,31 +107,19 @@ pub struct Desired {
     pub cpu_grouping: Option<CpuGrouping>,
 }
 
-/// The kernel tunnel between VMs of the NAT network on different nodes. Nodes that cannot use it fall back to their
-/// forwarder processes, which encrypt.
-#[derive(
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-    Clone,
-    Copy,
-    Debug,
-    Default,
-    PartialEq,
-    Eq,
-)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[serde(rename_all = "kebab-case")]
-pub enum NatTunnel {
-    /// VXLAN over WireGuard.
-    #[default]
-    Wireguard,
-    /// VXLAN without encryption, for trusted networks.
-    Vxlan,
-    /// No kernel tunnel.
-    Off,
+keywords! {
+    /// The kernel tunnel between VMs of the NAT network on different nodes. Nodes that cannot use it fall back to their
+    /// forwarder processes, which encrypt.
+    #[derive(Default)]
+    pub enum NatTunnel {
+        /// VXLAN over WireGuard.
+        #[default]
+        Wireguard = "wireguard",
+        /// VXLAN without encryption, for trusted networks.
+        Vxlan = "vxlan",
+        /// No kernel tunnel.
+        Off = "off",
+    }
 }
 
 /// When the leader rebalances VMs.
@@ -158,28 +146,16 @@ impl Default for RebalanceSettings {
     }
 }
 
-/// Whether the cluster rebalances VMs by itself.
-#[derive(
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-    Clone,
-    Copy,
-    Debug,
-    PartialEq,
-    Eq,
-)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[serde(rename_all = "kebab-case")]
-pub enum RebalanceMode {
-    /// No suggestions. A user can still request a plan and run it.
-    Off,
-    /// The dashboard suggests migrations.
-    Suggest,
-    /// The leader starts them.
-    Auto,
+keywords! {
+    /// Whether the cluster rebalances VMs by itself.
+    pub enum RebalanceMode {
+        /// No suggestions. A user can still request a plan and run it.
+        Off = "off",
+        /// The dashboard suggests migrations.
+        Suggest = "suggest",
+        /// The leader starts them.
+        Auto = "auto",
+    }
 }
 
 /// How many VMs restart at a time.

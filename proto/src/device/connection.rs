@@ -66,6 +66,7 @@ impl Requested<'_> {
 
 keywords! {
     /// The controller of a disk or a CD-ROM drive.
+    #[derive(Default)]
     pub enum DiskBus {
         /// virtio-blk for a disk (`vda`), and virtio-scsi for a CD-ROM drive.
         #[default]

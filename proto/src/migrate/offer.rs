@@ -85,30 +85,18 @@ impl From<&Device> for OfferedDevice {
     }
 }
 
-/// The migration mode.
-#[derive(
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-    Clone,
-    Copy,
-    Debug,
-    PartialEq,
-    Eq,
-)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[serde(rename_all = "kebab-case")]
-pub enum Mode {
-    /// Copy all memory first, then hand the VM over.
-    PreCopy,
-    /// Hand the VM over first, then copy its memory.
-    PostCopy,
-    /// Start with pre-copy, and switch to post-copy if it cannot converge.
-    Hybrid,
-    /// Migrate within one host: the memory file is handed over, and no pages are copied.
-    Local,
+keywords! {
+    /// The migration mode.
+    pub enum Mode {
+        /// Copy all memory first, then hand the VM over.
+        PreCopy = "pre-copy",
+        /// Hand the VM over first, then copy its memory.
+        PostCopy = "post-copy",
+        /// Start with pre-copy, and switch to post-copy if it cannot converge.
+        Hybrid = "hybrid",
+        /// Migrate within one host: the memory file is handed over, and no pages are copied.
+        Local = "local",
+    }
 }
 
 /// Whether source and target compare memory at the switch.

@@ -96,56 +96,29 @@ pub struct Terms {
     pub transport: Option<Transport>,
 }
 
-/// The protocol that carries memory pages. Control messages and post-copy page faults always use QUIC.
-#[derive(
-    Archive,
-    rkyv::Serialize,
-    rkyv::Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-    Clone,
-    Copy,
-    Debug,
-    Default,
-    PartialEq,
-    Eq,
-)]
-#[cfg_attr(
-    feature = "schema",
-    derive(schemars::JsonSchema),
-    schemars(rename = "MigrationTransport")
-)]
-#[serde(rename_all = "kebab-case")]
-pub enum Transport {
-    /// QUIC.
-    #[default]
-    Quic,
-    /// TLS 1.3 over TCP. If it is unavailable, the migration uses QUIC and reports a warning.
-    Tcp,
+keywords! {
+    /// The protocol that carries memory pages. Control messages and post-copy page faults always use QUIC.
+    #[derive(Default)]
+    #[cfg_attr(feature = "schema", schemars(rename = "MigrationTransport"))]
+    pub enum Transport {
+        /// QUIC.
+        #[default]
+        Quic = "quic",
+        /// TLS 1.3 over TCP. If it is unavailable, the migration uses QUIC and reports a warning.
+        Tcp = "tcp",
+    }
 }
 
-/// The action to take if a VM has not switched over when the timeout expires.
-#[derive(
-    Archive,
-    rkyv::Serialize,
-    rkyv::Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-    Clone,
-    Copy,
-    Debug,
-    PartialEq,
-    Eq,
-)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[serde(rename_all = "kebab-case")]
-pub enum TimeoutAction {
-    /// Cancel the migration. The VM stays on the source.
-    Cancel,
-    /// Switch to post-copy.
-    PostCopy,
-    /// Pause the VM until its remaining memory is sent.
-    Pause,
+keywords! {
+    /// The action to take if a VM has not switched over when the timeout expires.
+    pub enum TimeoutAction {
+        /// Cancel the migration. The VM stays on the source.
+        Cancel = "cancel",
+        /// Switch to post-copy.
+        PostCopy = "post-copy",
+        /// Pause the VM until its remaining memory is sent.
+        Pause = "pause",
+    }
 }
 
 /// How pages are compressed. As JSON: `"auto"`, `"off"` or `{"level": 3}`.

@@ -291,10 +291,8 @@ mod tests {
         let mut set = PageSet::full(PAGES);
         set.remove_run(1000, PAGES / 2);
         set.insert(PAGES / 4);
-        assert_eq!(
-            (set.runs().count(), set.count()),
-            (3, PAGES - PAGES / 2 + 1)
-        );
+        assert_eq!(set.runs().count(), 3);
+        assert_eq!(set.count(), PAGES - PAGES / 2 + 1);
         assert!(set.memory_bytes() < 16 << 10, "{}", set.memory_bytes());
         set.subtract(&PageSet::full(PAGES));
         assert_eq!(set.memory_bytes(), 0);

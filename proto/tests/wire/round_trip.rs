@@ -110,11 +110,7 @@ fn guest_spec() -> impl Strategy<Value = GuestSpec> {
                 nets,
                 rng,
                 console,
-                slots: Default::default(),
-                uuid: None,
-                fallback_firmware: None,
-                guest_agent: false,
-                hardware: Default::default(),
+                ..samples::guest_spec()
             }
         })
 }

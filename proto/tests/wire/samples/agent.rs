@@ -6,17 +6,10 @@ use godwit_proto::cluster::{
     Pledge, Role, RunIntent, Window,
 };
 use godwit_proto::guest::{BootSpec, HugePages, Kernel};
-use godwit_proto::id::{
-    Epoch, Generation, GuestId, Incarnation, MigrationId, NodeId, Revision, VolumeId,
-};
+use godwit_proto::id::{Epoch, Generation, GuestId, Incarnation, VolumeId};
 
+use super::cluster::{GUEST, MIGRATION, NODE, OTHER, REVISION};
 use super::{Sample, coded_error, record};
-
-const NODE: NodeId = NodeId::from_bytes([0x11; 16]);
-const OTHER: NodeId = NodeId::from_bytes([0x12; 16]);
-const GUEST: GuestId = GuestId::from_bytes([0x21; 16]);
-const MIGRATION: MigrationId = MigrationId::from_bytes([0x31; 16]);
-const REVISION: Revision = Revision::new(0x1234);
 
 pub(super) fn records() -> Vec<Sample> {
     let renewed = LeaseAnswer::Renewed {

@@ -47,17 +47,17 @@ mod standby;
 mod target_damage;
 mod typed_fields;
 
-const NODE: NodeId = NodeId::from_bytes([0x11; 16]);
-const OTHER: NodeId = NodeId::from_bytes([0x12; 16]);
-const GUEST: GuestId = GuestId::from_bytes([0x21; 16]);
-const MIGRATION: MigrationId = MigrationId::from_bytes([0x31; 16]);
+pub(super) const NODE: NodeId = NodeId::from_bytes([0x11; 16]);
+pub(super) const OTHER: NodeId = NodeId::from_bytes([0x12; 16]);
+pub(super) const GUEST: GuestId = GuestId::from_bytes([0x21; 16]);
+pub(super) const MIGRATION: MigrationId = MigrationId::from_bytes([0x31; 16]);
 const POOL: PoolId = PoolId::from_bytes([0x41; 16]);
 const VOLUME: VolumeId = VolumeId::from_bytes([0x51; 16]);
 const IMAGE: ImageId = ImageId::from_bytes([0x52; 16]);
 const NETWORK: NetworkId = NetworkId::from_bytes([0x61; 16]);
 const RULE: RuleId = RuleId::from_bytes([0x71; 16]);
 const OPERATION: OperationId = OperationId::from_bytes([0x81; 16]);
-const REVISION: Revision = Revision::new(0x1234);
+pub(super) const REVISION: Revision = Revision::new(0x1234);
 const NOW: Timestamp = Timestamp::from_millis(1_750_000_000_123);
 
 pub(super) fn records() -> Vec<Sample> {

@@ -78,9 +78,9 @@ pub(super) fn records() -> Vec<Sample> {
             to: OTHER,
             call,
         };
-        record(name, request)
+        record(&format!("raft-request-{name}"), request)
     }));
-    samples.extend(replies().map(|(name, reply)| record(name, reply)));
+    samples.extend(replies().map(|(name, reply)| record(&format!("raft-reply-{name}"), reply)));
     samples
 }
 
@@ -114,7 +114,7 @@ fn calls() -> impl Iterator<Item = (&'static str, RaftCall)> {
     };
     [
         (
-            "raft-request-append",
+            "append",
             RaftCall::Append(AppendRequest {
                 vote: VOTE,
                 previous: Some(log(4)),
@@ -125,10 +125,10 @@ fn calls() -> impl Iterator<Item = (&'static str, RaftCall)> {
                 committed: Some(log(3)),
             }),
         ),
-        ("raft-request-vote", RaftCall::Vote(vote)),
-        ("raft-request-pre-vote", RaftCall::PreVote(vote)),
+        ("vote", RaftCall::Vote(vote)),
+        ("pre-vote", RaftCall::PreVote(vote)),
         (
-            "raft-request-snapshot",
+            "snapshot",
             RaftCall::Snapshot(SnapshotPiece {
                 vote: VOTE,
                 last: Some(log(8)),
@@ -140,7 +140,7 @@ fn calls() -> impl Iterator<Item = (&'static str, RaftCall)> {
             }),
         ),
         (
-            "raft-request-transfer",
+            "transfer",
             RaftCall::Transfer(TransferRequest {
                 vote: VOTE,
                 to: OTHER,
@@ -148,7 +148,7 @@ fn calls() -> impl Iterator<Item = (&'static str, RaftCall)> {
             }),
         ),
         (
-            "raft-request-fetch",
+            "fetch",
             RaftCall::Fetch(FetchRequest {
                 after: Some(log(4)),
                 piece: 2,
@@ -183,42 +183,30 @@ fn replies() -> impl Iterator<Item = (&'static str, RaftReply)> {
     };
     let fetched = |reply| RaftReply::Fetch(Box::new(reply));
     [
-        ("raft-reply-stored", RaftReply::Append(AppendReply::Stored)),
+        ("stored", RaftReply::Append(AppendReply::Stored)),
         (
-            "raft-reply-stored-up-to",
+            "stored-up-to",
             RaftReply::Append(AppendReply::StoredUpTo(Some(log(4)))),
         ),
+        ("conflict", RaftReply::Append(AppendReply::Conflict)),
         (
-            "raft-reply-conflict",
-            RaftReply::Append(AppendReply::Conflict),
-        ),
-        (
-            "raft-reply-higher-vote",
+            "higher-vote",
             RaftReply::Append(AppendReply::HigherVote(VOTE)),
         ),
-        ("raft-reply-vote", RaftReply::Vote(vote)),
+        ("vote", RaftReply::Vote(vote)),
         (
-            "raft-reply-snapshot-taken",
+            "snapshot-taken",
             RaftReply::Snapshot(SnapshotReply::Taken { next: 5 }),
         ),
         (
-            "raft-reply-snapshot-done",
+            "snapshot-done",
             RaftReply::Snapshot(SnapshotReply::Done(VOTE)),
         ),
-        (
-            "raft-reply-transfer-begun",
-            RaftReply::Transfer(TransferReply::Begun),
-        ),
-        ("raft-reply-transfer-other-vote", RaftReply::Transfer(other)),
-        ("raft-reply-transfer-behind", RaftReply::Transfer(behind)),
-        (
-            "raft-reply-fetch-entries",
-            fetched(FetchReply::Entries(entries)),
-        ),
-        (
-            "raft-reply-fetch-leaderless",
-            fetched(FetchReply::Leaderless),
-        ),
+        ("transfer-begun", RaftReply::Transfer(TransferReply::Begun)),
+        ("transfer-other-vote", RaftReply::Transfer(other)),
+        ("transfer-behind", RaftReply::Transfer(behind)),
+        ("fetch-entries", fetched(FetchReply::Entries(entries))),
+        ("fetch-leaderless", fetched(FetchReply::Leaderless)),
     ]
     .into_iter()
 }

@@ -94,7 +94,7 @@ pub(super) fn records() -> Vec<Sample> {
                 ..operation(OperationState::Running)
             },
         ),
-        record("node-command-drain-stopped", drain_stopped_vms(false)),
+        record("node-command-drain-stopped", drain(true, false, None)),
         record(
             "operation-moving-replicas",
             Operation {
@@ -103,7 +103,7 @@ pub(super) fn records() -> Vec<Sample> {
                 ..operation(OperationState::Running)
             },
         ),
-        record("node-command-drain-replicas", drain_stopped_vms(true)),
+        record("node-command-drain-replicas", drain(true, true, None)),
         record(
             "cluster-command-report-volume-blockers",
             ClusterCommand::ReportBlockers {
@@ -192,15 +192,19 @@ pub(super) fn entries() -> Vec<Sample> {
     samples.collect()
 }
 
-fn drain_stopped_vms(move_replicas: bool) -> NodeCommand {
+pub(super) fn drain(
+    stopped_vms: bool,
+    move_replicas: bool,
+    stop_blocked_s: Option<u32>,
+) -> NodeCommand {
     NodeCommand::Drain {
         node: NODE,
         operation: OPERATION,
         plan: None,
         use_reserve: false,
-        stopped_vms: true,
+        stopped_vms,
         move_replicas,
-        stop_blocked_s: None,
+        stop_blocked_s,
     }
 }
 

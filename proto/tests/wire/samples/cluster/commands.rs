@@ -74,15 +74,7 @@ fn node_commands() -> impl Iterator<Item = (&'static str, NodeCommand)> {
             node: NODE,
             plan: None,
         },
-        NodeCommand::Drain {
-            node: NODE,
-            operation: OPERATION,
-            plan: None,
-            use_reserve: false,
-            stopped_vms: false,
-            move_replicas: false,
-            stop_blocked_s: None,
-        },
+        super::added::drain(false, false, None),
         NodeCommand::Remove {
             node: NODE,
             force: true,

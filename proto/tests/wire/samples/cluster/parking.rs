@@ -15,15 +15,7 @@ pub(super) fn records() -> Vec<Sample> {
     vm.controls.has_lost_groups = true;
     let mut roll = rolls::roll();
     roll.options.stop_blocked_s = stop_blocked_s;
-    let drain: NodeCommand = NodeCommand::Drain {
-        node: NODE,
-        operation: OPERATION,
-        plan: None,
-        use_reserve: false,
-        stopped_vms: false,
-        move_replicas: false,
-        stop_blocked_s,
-    };
+    let drain = added::drain(false, false, stop_blocked_s);
     let put = BackupCommand::PutTarget {
         id: TargetId::from_bytes([1; 16]),
         name: "offsite".into(),

@@ -23,56 +23,44 @@ pub(super) fn records() -> Vec<Sample> {
     };
     let changes = [
         (
-            "roll-command-start",
+            "start",
             RollChange::Start(options(), vec![vec![NODE], vec![OTHER]]),
         ),
+        ("resume", RollChange::Resume(options(), vec![vec![OTHER]])),
+        ("abort", RollChange::Abort),
+        ("acknowledge", driver(DriverReport::Acknowledge)),
+        ("request-drain", driver(DriverReport::RequestDrain(NODE))),
         (
-            "roll-command-resume",
-            RollChange::Resume(options(), vec![vec![OTHER]]),
-        ),
-        ("roll-command-abort", RollChange::Abort),
-        (
-            "roll-command-acknowledge",
-            driver(DriverReport::Acknowledge),
-        ),
-        (
-            "roll-command-request-drain",
-            driver(DriverReport::RequestDrain(NODE)),
-        ),
-        (
-            "roll-command-request-command",
+            "request-command",
             driver(DriverReport::RequestCommand(NODE, 1)),
         ),
         (
-            "roll-command-succeeded",
+            "succeeded",
             driver(DriverReport::Succeeded {
                 node: NODE,
                 index: 1,
                 went_down: true,
             }),
         ),
+        ("failed", driver(DriverReport::Failed(error().into()))),
+        ("advance", leader(advance)),
         (
-            "roll-command-failed",
-            driver(DriverReport::Failed(error().into())),
-        ),
-        ("roll-command-advance", leader(advance)),
-        (
-            "roll-command-advance-vm",
+            "advance-vm",
             leader(RollDecision::AdvanceVm(GUEST, VmUpgradeStep::Moving)),
         ),
         (
-            "roll-command-wait",
+            "wait",
             leader(RollDecision::Wait(vec!["node a is down".into()])),
         ),
-        (
-            "roll-command-fail",
-            leader(RollDecision::Fail(error().into())),
-        ),
-        ("roll-command-complete", leader(RollDecision::Complete)),
+        ("fail", leader(RollDecision::Fail(error().into()))),
+        ("complete", leader(RollDecision::Complete)),
     ];
-    let commands = changes
-        .into_iter()
-        .map(|(name, change)| record(name, RollCommand { roll: ROLL, change }));
+    let commands = changes.into_iter().map(|(name, change)| {
+        record(
+            &format!("roll-command-{name}"),
+            RollCommand { roll: ROLL, change },
+        )
+    });
     commands.chain([record("roll", roll())]).collect()
 }
 
