@@ -75,9 +75,6 @@ fn fits(request: &CreateVolume, pool: &str, room: &PoolRoom) -> Result<Option<St
 
 #[cfg(test)]
 mod tests {
-    use godwit_control_plane::workload::{Size, Workload};
-    use godwit_proto::cluster::{Command, NodeCommand};
-
     use super::*;
 
     #[test]
@@ -113,29 +110,9 @@ mod tests {
 
     #[test]
     fn a_worker_that_claims_a_shared_pool_does_not_get_the_content_of_new_volumes() {
-        let size = Size {
-            nodes: 1,
-            guests: 0,
-            services: 0,
-        };
-        let mut workload = Workload::new(size, 1);
-        let host = workload.state.nodes().next().unwrap().id;
-        let node = NodeId::from_bytes([0; 16]).for_worker();
-        let mut report = Box::new(workload.node(1));
-        report.id = node;
-        // All generated nodes have the first pool.
-        let pool = report.pools[0];
-        let join = NodeCommand::Join {
-            report,
-            lower_baseline: true,
-        };
-        for command in [join, NodeCommand::GrantLease { node }] {
-            workload.apply(Command::Node(command)).unwrap();
-        }
-        let (pool, elsewhere) = (
-            workload.state.pool(pool).unwrap(),
-            NodeId::from_bytes([9; 16]),
-        );
+        let (workload, host, _, pool) = crate::tests::with_worker();
+        let pool = workload.state.pool(pool).unwrap();
+        let elsewhere = NodeId::from_bytes([9; 16]);
         assert_eq!(reached_from(&workload.state, pool, elsewhere), Some(host));
     }
 }

@@ -2,12 +2,14 @@
 
 use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use godwit_proto::api::{ImagePull, PullPhase};
 use godwit_proto::cluster::project_name;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::ImageId;
+
+use crate::service::lock;
 
 /// They all write to the same disk.
 const MAX_RUNNING: usize = 4;
@@ -156,8 +158,4 @@ impl Pulls {
         pulls.push(new.clone());
         Ok(None)
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,7 +1,7 @@
 //! Functions that every route uses: read a state that is new enough, and commit changes.
 
 use std::convert::Infallible;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use axum::extract::FromRequestParts;
@@ -336,6 +336,11 @@ pub(super) fn look<R>(cluster: &Arc<dyn Cluster>, look: impl FnOnce(&State) -> R
     let (mut look, mut seen) = (Some(look), None);
     cluster.read(&mut |state| seen = look.take().map(|look| look(state)));
     seen.expect("a cluster shows its state before it returns")
+}
+
+/// Locks `mutex` even if a request has panicked with it.
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The time by this node's clock.

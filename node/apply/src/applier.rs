@@ -168,9 +168,7 @@ impl<'a> Applier<'a> {
     pub(crate) fn compare<'o>(&self, objects: &'o [Object]) -> Result<Vec<Change<'o>>, CodedError> {
         let current = Current::read(self, objects)?;
         let changes = plan::plan(objects, &current, self.confined.as_deref())?;
-        unused::warnings(objects, &current)
-            .iter()
-            .for_each(|text| self.warn(text));
+        self.warn_all(&unused::warnings(objects, &current));
         Ok(changes)
     }
 
@@ -211,6 +209,10 @@ impl<'a> Applier<'a> {
 
     pub(crate) fn warn(&self, text: &str) {
         (self.report)(Event::Warning(text));
+    }
+
+    pub(crate) fn warn_all(&self, texts: &[String]) {
+        texts.iter().for_each(|text| self.warn(text));
     }
 
     pub(crate) fn say(&self, text: &str) {

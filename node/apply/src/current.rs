@@ -54,32 +54,23 @@ impl Current {
         let vms = list::<Guest>(applier, has_vms || has(Kind::SecurityGroup))?;
         let has_groups =
             mentions_groups(objects) || vms.iter().any(|vm| !vm.security_groups.is_empty());
+        let projects = list::<Project>(applier, has_projects)?;
+        let networks = list::<Network>(applier, has_vms || has(Kind::Network))?;
+        let security_groups = list::<SecurityGroup>(applier, has_groups)?;
+        let rules = list::<Rule>(applier, has(Kind::Rule))?;
+        let volumes = list::<Volume>(applier, has_vms || has_volumes)?;
+        let pools = list::<Pool>(applier, has_volumes || has(Kind::Pool))?;
+        let images = list::<Image>(applier, has_images)?;
         Ok(Self {
-            projects: Index::new(list::<Project>(applier, has_projects)?, |one| {
-                [&one.id, &one.name]
-            }),
-            networks: Index::new(
-                list::<Network>(applier, has_vms || has(Kind::Network))?,
-                |one| [&one.id, &one.name],
-            ),
-            security_groups: Index::new(list::<SecurityGroup>(applier, has_groups)?, |one| {
-                [&one.id, &one.name]
-            }),
-            rules: Index::new(list::<Rule>(applier, has(Kind::Rule))?, |one| {
-                [&one.id, &one.name]
-            }),
-            volumes: Index::new(list::<Volume>(applier, has_vms || has_volumes)?, |one| {
-                [&one.id, &one.name]
-            }),
+            projects: Index::new(projects, |one| [&one.id, &one.name]),
+            networks: Index::new(networks, |one| [&one.id, &one.name]),
+            security_groups: Index::new(security_groups, |one| [&one.id, &one.name]),
+            rules: Index::new(rules, |one| [&one.id, &one.name]),
+            volumes: Index::new(volumes, |one| [&one.id, &one.name]),
             vms: Index::new(vms, |one| [&one.id, &one.name]),
             nodes: Index::new(nodes.collect::<Vec<Named>>(), |one| [&one.id, &one.name]),
-            pools: Index::new(
-                list::<Pool>(applier, has_volumes || has(Kind::Pool))?,
-                |one| [&one.id, &one.name],
-            ),
-            images: Index::new(list::<Image>(applier, has_images)?, |one| {
-                [&one.id, &one.name]
-            }),
+            pools: Index::new(pools, |one| [&one.id, &one.name]),
+            images: Index::new(images, |one| [&one.id, &one.name]),
         })
     }
 }

@@ -162,10 +162,7 @@ impl<'a> Executor<'a> {
 
     fn send<T>(&self, call: Call<Written<T>>) -> Result<(), CodedError> {
         let written = call.parse_as::<Written<serde_json::Value>>().wait()?;
-        written
-            .warnings
-            .iter()
-            .for_each(|text| self.applier.warn(text));
+        self.applier.warn_all(&written.warnings);
         Ok(())
     }
 
@@ -180,10 +177,7 @@ impl<'a> Executor<'a> {
 
     fn change(&self, client: &Client, vm: &str, values: &Values) -> Result<(), CodedError> {
         let written = client.change_guest(vm, values, false)?;
-        written
-            .warnings
-            .iter()
-            .for_each(|text| self.applier.warn(text));
+        self.applier.warn_all(&written.warnings);
         Ok(())
     }
 

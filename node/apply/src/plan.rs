@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use godwit_network::{BRIDGE, Range};
 use godwit_proto::api::{
-    CreateNetwork, CreateProject, CreateRule, CreateSecurityGroup, Named, SetSecurityGroup,
+    CreateNetwork, CreateProject, CreateRule, CreateSecurityGroup, SetSecurityGroup,
 };
 use godwit_proto::cluster::{Quota, project_name};
 use godwit_proto::codes::CodedError;
@@ -82,23 +82,18 @@ impl<'a> Context<'a> {
         self.declared.get(&(kind, name.to_owned())).copied()
     }
 
-    /// The node in an object's `node`, if it has one.
+    /// The name of the node in an object's `node`, if it has one.
     pub(crate) fn node(
         &self,
         object: &Object,
         named: Option<&str>,
-    ) -> Result<Option<&'a Named>, CodedError> {
-        let find = |named: &str| {
-            let missing = || {
-                object.error(
-                    "node",
-                    &format!("there is no node {named:?}"),
-                    "see `godwit node list`",
-                )
-            };
-            self.current.nodes.find(named).ok_or_else(missing)
-        };
-        named.map(find).transpose()
+    ) -> Result<Option<String>, CodedError> {
+        let Some(named) = named else { return Ok(None) };
+        let node = self.current.nodes.find(named).ok_or_else(|| {
+            let text = format!("there is no node {named:?}");
+            object.error("node", &text, "see `godwit node list`")
+        })?;
+        Ok(Some(node.name.clone()))
     }
 
     fn check_project(&self, object: &Object, confined: Option<&str>) -> Result<(), CodedError> {

@@ -24,9 +24,7 @@ pub(crate) fn plan<'a>(
 ) -> Result<Change<'a>, CodedError> {
     let current = context.current;
     let devices = Devices::of(context, object, spec)?;
-    let node = context
-        .node(object, spec.node.as_deref())?
-        .map(|node| node.name.clone());
+    let node = context.node(object, spec.node.as_deref())?;
     let existing = current.vms.existing(object)?;
     let request = match existing {
         Some(vm) => resulting(spec, vm),

@@ -112,9 +112,7 @@ fn create<'a>(
             .filter(|replicas| *replicas > 1),
         ..CreateVolume::new(&object.name, pool, spec.size_bytes.unwrap_or(0))
     };
-    let own_node = context
-        .node(object, spec.node.as_deref())?
-        .map(|node| node.name.clone());
+    let own_node = context.node(object, spec.node.as_deref())?;
     let vm_node = owner.and_then(|owner| owner.node.clone());
     let placement = match (kind, own_node, vm_node) {
         (PoolKind::Local, Some(own), Some(other)) if own != other => {

@@ -22,8 +22,7 @@ impl Client {
         identity: &str,
         request: &SetRoles,
     ) -> Call<Written<Identity>> {
-        self.action::<Identity, _>(Method::PUT, identity, "roles")
-            .json(request)
+        self.put::<Identity, _>(identity, "roles", request)
     }
 
     /// Revokes an identity, which is final.
@@ -33,8 +32,7 @@ impl Client {
 
     /// Replaces the quota of a project. A limit that is absent is removed.
     pub fn set_quota(&self, project: &str, quota: &Quota) -> Call<Written<Project>> {
-        self.action::<Project, _>(Method::PUT, project, "quota")
-            .json(quota)
+        self.put::<Project, _>(project, "quota", quota)
     }
 
     /// Lists records of the audit log, from all nodes that respond.

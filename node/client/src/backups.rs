@@ -14,32 +14,27 @@ use crate::{Call, Client};
 impl Client {
     /// Takes a snapshot of a VM.
     pub fn create_snapshot(&self, guest: &str, request: &CreateSnapshot) -> Call<Written<Job>> {
-        self.action::<Guest, _>(Method::POST, guest, "snapshots")
-            .json(request)
+        self.post::<Guest, _>(guest, "snapshots", request)
     }
 
     /// Turns a retained copy into the new volume `name`, which is ready once it has no `holder`.
     pub fn restore_retained_copy(&self, copy: &str, name: &str) -> Call<Written<Volume>> {
-        self.action::<RetainedCopy, _>(Method::POST, copy, "restore")
-            .json(&RestoreRetainedCopy { name: name.into() })
+        self.post::<RetainedCopy, _>(copy, "restore", &RestoreRetainedCopy { name: name.into() })
     }
 
     /// Returns a VM to a snapshot, given by ID or as `VM.NAME`.
     pub fn roll_back(&self, snapshot: &str, request: &Rollback) -> Call<Written<Job>> {
-        self.action::<Snapshot, _>(Method::POST, snapshot, "rollback")
-            .json(request)
+        self.post::<Snapshot, _>(snapshot, "rollback", request)
     }
 
     /// Creates a copy of a VM or of one of its snapshots.
     pub fn clone_guest(&self, guest: &str, request: &CloneGuest) -> Call<Written<Job>> {
-        self.action::<Guest, _>(Method::POST, guest, "clone")
-            .json(request)
+        self.post::<Guest, _>(guest, "clone", request)
     }
 
     /// Creates a disk image from a disk of a VM.
     pub fn create_template(&self, guest: &str, request: &CreateTemplate) -> Call<Written<Job>> {
-        self.action::<Guest, _>(Method::POST, guest, "template")
-            .json(request)
+        self.post::<Guest, _>(guest, "template", request)
     }
 
     /// Queries a VM's guest agent.
@@ -49,8 +44,7 @@ impl Client {
 
     /// Adds or removes the guest agent channel of a VM.
     pub fn set_guest_agent(&self, guest: &str, enabled: bool) -> Call<Written<Guest>> {
-        self.action::<Guest, _>(Method::PUT, guest, "agent")
-            .json(&SetGuestAgent { enabled })
+        self.put::<Guest, _>(guest, "agent", &SetGuestAgent { enabled })
     }
 
     /// Cancels a job.
@@ -63,8 +57,7 @@ impl Client {
 impl Client {
     /// Backs up a VM.
     pub fn create_backup(&self, guest: &str, request: &CreateBackup) -> Call<Written<Job>> {
-        self.action::<Guest, _>(Method::POST, guest, "backups")
-            .json(request)
+        self.post::<Guest, _>(guest, "backups", request)
     }
 
     /// Replaces the S3 credentials of a target.
@@ -73,8 +66,7 @@ impl Client {
         target: &str,
         request: &SetTargetCredentials,
     ) -> Call<Written<BackupTarget>> {
-        self.action::<BackupTarget, _>(Method::PUT, target, "credentials")
-            .json(request)
+        self.put::<BackupTarget, _>(target, "credentials", request)
     }
 
     /// Lists the backups in a target.
@@ -84,34 +76,33 @@ impl Client {
 
     /// Deletes a backup. A prune frees its space.
     pub fn delete_backup(&self, target: &str, backup: &str) -> Call<BackupId> {
-        self.action::<BackupTarget, _>(Method::POST, target, "forget")
-            .json(&BackupId {
+        self.post::<BackupTarget, _>(
+            target,
+            "forget",
+            &BackupId {
                 backup: backup.into(),
-            })
+            },
+        )
     }
 
     /// Creates a VM from a backup.
     pub fn restore_backup(&self, target: &str, request: &RestoreBackup) -> Call<Written<Job>> {
-        self.action::<BackupTarget, _>(Method::POST, target, "restore")
-            .json(request)
+        self.post::<BackupTarget, _>(target, "restore", request)
     }
 
     /// Reads the data of backups back.
     pub fn verify_backups(&self, target: &str, request: &VerifyBackups) -> Call<Written<Job>> {
-        self.action::<BackupTarget, _>(Method::POST, target, "verify")
-            .json(request)
+        self.post::<BackupTarget, _>(target, "verify", request)
     }
 
     /// Verifies a target, and rebuilds its missing or damaged files.
     pub fn repair_backups(&self, target: &str, request: &RepairBackups) -> Call<Written<Job>> {
-        self.action::<BackupTarget, _>(Method::POST, target, "repair")
-            .json(request)
+        self.post::<BackupTarget, _>(target, "repair", request)
     }
 
     /// Boots a backup as a temporary VM without a network.
     pub fn boot_backup(&self, target: &str, request: &BootBackup) -> Call<Written<Job>> {
-        self.action::<BackupTarget, _>(Method::POST, target, "boot-test")
-            .json(request)
+        self.post::<BackupTarget, _>(target, "boot-test", request)
     }
 
     /// Frees the space of deleted backups.

@@ -81,10 +81,7 @@ impl Endpoint {
     /// The socket of a daemon on this machine.
     #[must_use]
     pub fn socket(path: impl Into<PathBuf>) -> Self {
-        Self {
-            target: Target::Socket(path.into()),
-            diagnose: |_| None,
-        }
+        Self::of(Target::Socket(path.into()))
     }
 
     /// A node on any machine. `config` presents the client's certificate and verifies the node's. `ClientIdentity::to_pinned_tls`
@@ -92,10 +89,7 @@ impl Endpoint {
     #[must_use]
     pub fn tls(Address(address): Address, config: rustls::ClientConfig) -> Self {
         let config = Arc::new(config);
-        Self {
-            target: Target::Tls { address, config },
-            diagnose: |_| None,
-        }
+        Self::of(Target::Tls { address, config })
     }
 
     /// An API in the same process, to which `connect` opens a connection.
@@ -103,10 +97,12 @@ impl Endpoint {
     pub fn in_process(
         connect: impl Fn() -> io::Result<Box<dyn Stream>> + Send + Sync + 'static,
     ) -> Self {
-        Self {
-            target: Target::InProcess(Arc::new(connect)),
-            diagnose: |_| None,
-        }
+        Self::of(Target::InProcess(Arc::new(connect)))
+    }
+
+    fn of(target: Target) -> Self {
+        let diagnose = |_: &Path| None;
+        Self { target, diagnose }
     }
 
     /// If no daemon listens at the socket, calls `diagnose` with its path and reports the reason that it returns.

@@ -33,14 +33,12 @@ impl Client {
 
     /// Renames a VM.
     pub fn rename_guest(&self, guest: &str, name: &str) -> Call<Written<Guest>> {
-        self.action::<Guest, _>(Method::PUT, guest, "name")
-            .json(&RenameGuest { name: name.into() })
+        self.put::<Guest, _>(guest, "name", &RenameGuest { name: name.into() })
     }
 
     /// Sets whether a VM can be deleted.
     pub fn set_delete_protection(&self, guest: &str, enabled: bool) -> Call<Written<Guest>> {
-        self.action::<Guest, _>(Method::PUT, guest, "delete-protection")
-            .json(&SetDeleteProtection { enabled })
+        self.put::<Guest, _>(guest, "delete-protection", &SetDeleteProtection { enabled })
     }
 
     /// Reads a running VM's serial output `after` an earlier part, or else the end of it.
@@ -55,26 +53,22 @@ impl Client {
 impl Client {
     /// Changes a VM's hot plug, balloon, watchdog or system UUID.
     pub fn set_guest_hardware(&self, guest: &str, request: &Hardware) -> Call<Written<Guest>> {
-        self.action::<Guest, _>(Method::PUT, guest, "hardware")
-            .json(request)
+        self.put::<Guest, _>(guest, "hardware", request)
     }
 
     /// Adds a disk or a CD-ROM. Accepts [`Call::force`].
     pub fn add_guest_disk(&self, guest: &str, request: &NewDisk) -> Call<Written<Guest>> {
-        self.action::<Guest, _>(Method::POST, guest, "disks")
-            .json(request)
+        self.post::<Guest, _>(guest, "disks", request)
     }
 
     /// Adds a NIC. Accepts [`Call::force`].
     pub fn add_guest_nic(&self, guest: &str, request: &NewNetworkCard) -> Call<Written<Guest>> {
-        self.action::<Guest, _>(Method::POST, guest, "networks")
-            .json(request)
+        self.post::<Guest, _>(guest, "networks", request)
     }
 
     /// Removes a disk, a CD-ROM or a NIC. The boot disk of a stopped VM needs [`Call::force`].
     pub fn remove_guest_device(&self, guest: &str, id: &str) -> Call<Written<Guest>> {
-        self.action::<Guest, _>(Method::POST, guest, "remove-device")
-            .json(&RemoveDevice { id: id.into() })
+        self.post::<Guest, _>(guest, "remove-device", &RemoveDevice { id: id.into() })
     }
 
     /// Cancels the part of a VM's change that is not in effect.

@@ -12,7 +12,7 @@ use godwit_proto::api::{
     Volume, WatchLine, Written,
 };
 use hyper::Method;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::call::{Format, escape};
@@ -95,6 +95,26 @@ impl Client {
     ) -> Call<T> {
         self.call(method, &[R::COLLECTION, name, action])
     }
+
+    /// Posts `body` to an action of an `R`.
+    pub(crate) fn post<R: Resource, T>(
+        &self,
+        name: &str,
+        action: &str,
+        body: &impl Serialize,
+    ) -> Call<T> {
+        self.action::<R, T>(Method::POST, name, action).json(body)
+    }
+
+    /// Replaces a part of an `R` with `body`.
+    pub(crate) fn put<R: Resource, T>(
+        &self,
+        name: &str,
+        part: &str,
+        body: &impl Serialize,
+    ) -> Call<T> {
+        self.action::<R, T>(Method::PUT, name, part).json(body)
+    }
 }
 
 impl<T: Resource> Call<Page<T>> {
@@ -122,8 +142,7 @@ impl Call<Written<Volume>> {
 impl Client {
     /// Starts a VM. Accepts [`Call::force`].
     pub fn start_guest(&self, guest: &str, request: &StartGuest) -> Call<Written<Guest>> {
-        self.action::<Guest, _>(Method::POST, guest, "start")
-            .json(request)
+        self.post::<Guest, _>(guest, "start", request)
     }
 
     /// Requests that a VM stop. Its `state` shows when it has.
@@ -137,20 +156,17 @@ impl Client {
 
     /// Changes a VM's labels and failover policy.
     pub fn set_guest_policy(&self, guest: &str, request: &SetPolicy) -> Call<Written<Guest>> {
-        self.action::<Guest, _>(Method::PUT, guest, "policy")
-            .json(request)
+        self.put::<Guest, _>(guest, "policy", request)
     }
 
     /// Changes a VM's vCPU count, memory size or queues. Accepts [`Call::force`].
     pub fn set_guest_size(&self, guest: &str, request: &SetSize) -> Call<Written<Guest>> {
-        self.action::<Guest, _>(Method::PUT, guest, "size")
-            .json(request)
+        self.put::<Guest, _>(guest, "size", request)
     }
 
     /// Changes the filters of a VM's NIC.
     pub fn set_guest_nic(&self, guest: &str, request: &SetNic) -> Call<Written<Guest>> {
-        self.action::<Guest, _>(Method::PUT, guest, "nic")
-            .json(request)
+        self.put::<Guest, _>(guest, "nic", request)
     }
 
     /// Ejects all CD-ROMs from a VM.
@@ -174,14 +190,12 @@ impl Client {
 impl Client {
     /// Sets the number of replicas.
     pub fn set_volume_replicas(&self, volume: &str, replicas: u8) -> Call<Written<Volume>> {
-        self.action::<Volume, _>(Method::PUT, volume, "replicas")
-            .json(&SetReplicas { replicas })
+        self.put::<Volume, _>(volume, "replicas", &SetReplicas { replicas })
     }
 
     /// Starts moving a volume to another local pool.
     pub fn move_volume(&self, volume: &str, pool: &str) -> Call<Written<Volume>> {
-        self.action::<Volume, _>(Method::POST, volume, "move")
-            .json(&MoveVolume { pool: pool.into() })
+        self.post::<Volume, _>(volume, "move", &MoveVolume { pool: pool.into() })
     }
 
     /// Starts comparing the in-sync replicas, and repairing them from the primary.
@@ -196,14 +210,16 @@ impl Client {
 
     /// Deletes the replica on a node.
     pub fn discard_replica(&self, volume: &str, node: &str) -> Call<Written<Volume>> {
-        self.action::<Volume, _>(Method::POST, volume, "discard-replica")
-            .json(&DiscardReplica { node: node.into() })
+        self.post::<Volume, _>(
+            volume,
+            "discard-replica",
+            &DiscardReplica { node: node.into() },
+        )
     }
 
     /// Makes a stale replica the current one. Newer writes are lost.
     pub fn recover_volume(&self, volume: &str, request: &RecoverVolume) -> Call<Written<Volume>> {
-        self.action::<Volume, _>(Method::POST, volume, "recover")
-            .json(request)
+        self.post::<Volume, _>(volume, "recover", request)
     }
 }
 
@@ -211,8 +227,7 @@ impl Client {
 impl Client {
     /// Starts a live migration. Its `phase` shows when it has finished.
     pub fn migrate_guest(&self, guest: &str, request: &MigrateGuest) -> Call<Written<Migration>> {
-        self.action::<Guest, _>(Method::POST, guest, "migrate")
-            .json(request)
+        self.post::<Guest, _>(guest, "migrate", request)
     }
 
     /// Starts a live migration, after which the cluster resizes the VM.
@@ -221,8 +236,7 @@ impl Client {
         guest: &str,
         request: &MigrateAndResize,
     ) -> Call<Written<Migration>> {
-        self.action::<Guest, _>(Method::POST, guest, "migrate")
-            .json(request)
+        self.post::<Guest, _>(guest, "migrate", request)
     }
 
     /// Forecasts a migration to `target`, or to the node that the scheduler chooses.
@@ -264,8 +278,7 @@ impl Client {
 impl Client {
     /// Stops placing VMs on a node. Accepts [`Call::force`].
     pub fn cordon_node(&self, node: &str, request: &Cordon) -> Call<Written<Node>> {
-        self.action::<Node, _>(Method::POST, node, "cordon")
-            .json(request)
+        self.post::<Node, _>(node, "cordon", request)
     }
 
     /// Cordons a node whose host is shutting down. A node that does not support feature level 4 rejects the request as invalid.
@@ -281,26 +294,22 @@ impl Client {
 
     /// Grows a file-backed pool, or sets direct I/O for a local pool.
     pub fn set_pool_options(&self, pool: &str, request: &SetPool) -> Call<Written<Pool>> {
-        self.action::<Pool, _>(Method::PUT, pool, "options")
-            .json(request)
+        self.put::<Pool, _>(pool, "options", request)
     }
 
     /// Replaces the Ceph configuration and key of an RBD pool.
     pub fn set_ceph_access(&self, pool: &str, request: &CephAccess) -> Call<Written<Pool>> {
-        self.action::<Pool, _>(Method::PUT, pool, "ceph")
-            .json(request)
+        self.put::<Pool, _>(pool, "ceph", request)
     }
 
     /// Grows a volume in an RBD pool.
     pub fn resize_volume(&self, volume: &str, request: &ResizeVolume) -> Call<Written<Volume>> {
-        self.action::<Volume, _>(Method::PUT, volume, "size")
-            .json(request)
+        self.put::<Volume, _>(volume, "size", request)
     }
 
     /// Replaces all labels of a node.
     pub fn replace_node_labels(&self, node: &str, request: &ReplaceLabels) -> Call<Written<Node>> {
-        self.action::<Node, _>(Method::PUT, node, "labels")
-            .json(request)
+        self.put::<Node, _>(node, "labels", request)
     }
 
     /// Shows the plan for draining a node.
@@ -310,14 +319,12 @@ impl Client {
 
     /// Starts migrating all VMs off a node. Accepts [`Call::force`].
     pub fn drain_node(&self, node: &str, request: &StartDrain) -> Call<Written<Operation>> {
-        self.action::<Node, _>(Method::POST, node, "drain")
-            .json(request)
+        self.post::<Node, _>(node, "drain", request)
     }
 
     /// Uncordons a node, and migrates back the VMs that its latest drain moved.
     pub fn restore_node(&self, node: &str, request: &StartRestore) -> Call<Written<Restore>> {
-        self.action::<Node, _>(Method::POST, node, "restore")
-            .json(request)
+        self.post::<Node, _>(node, "restore", request)
     }
 
     /// Shows the status of the VMs that migrate back to a node.
@@ -468,14 +475,12 @@ impl Client {
 
     /// Continues a roll with a new driver.
     pub fn resume_roll(&self, roll: &str, request: &StartRoll) -> Call<Written<Roll>> {
-        self.action::<Roll, _>(Method::POST, roll, "resume")
-            .json(request)
+        self.post::<Roll, _>(roll, "resume", request)
     }
 
     /// Requests a step of a roll, or reports its result.
     pub fn report_roll(&self, roll: &str, request: &ReportRoll) -> Call<Written<Roll>> {
-        self.action::<Roll, _>(Method::POST, roll, "report")
-            .json(request)
+        self.post::<Roll, _>(roll, "report", request)
     }
 
     /// Aborts a roll or an upgrade.
@@ -500,8 +505,7 @@ impl Client {
 
     /// Changes a VM's limits, start priority or pinning.
     pub fn set_guest_tuning(&self, guest: &str, request: &Tuning) -> Call<Written<Guest>> {
-        self.action::<Guest, _>(Method::PUT, guest, "tuning")
-            .json(request)
+        self.put::<Guest, _>(guest, "tuning", request)
     }
 
     /// Shows the last hour of the load of a [`Node`] or a [`Guest`].

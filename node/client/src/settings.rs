@@ -117,7 +117,7 @@ impl Client {
                 let sent = match route {
                     "policy" => self.change_policy(guest, &body),
                     _ => self
-                        .put(guest, route, &body)
+                        .put::<Guest, _>(guest, route, &body)
                         .force(force && route == "size")
                         .wait(),
                 };
@@ -144,18 +144,13 @@ impl Client {
             if changes["standby"] == false && vm.standby.is_none() {
                 body.0.remove("standby");
             }
-            match self.put(guest, "policy", &body.0.into()).wait() {
+            match self.put::<Guest, _>(guest, "policy", &body.0).wait() {
                 Err(error) if error.code() == ErrorCode::Conflict && tries < MAX_TRIES => {
                     tries += 1;
                 }
                 result => return result,
             }
         }
-    }
-
-    fn put(&self, guest: &str, route: &str, body: &Value) -> Call<Document<Written<Value>>> {
-        self.action::<Guest, _>(Method::PUT, guest, route)
-            .json(body)
     }
 }
 

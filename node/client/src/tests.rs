@@ -104,10 +104,8 @@ fn a_missing_daemon_is_reported_with_a_fix_or_its_diagnosis() {
     let endpoint = Endpoint::socket(dir.path().join("godwit.sock"));
     let list = |endpoint| Client::new(endpoint).list::<Guest>().wait().unwrap_err();
     let error = list(endpoint.clone());
-    assert_eq!(
-        (error.code(), error.outcome()),
-        (ErrorCode::NoDaemon, Outcome::NotSent)
-    );
+    assert_eq!(error.code(), ErrorCode::NoDaemon);
+    assert_eq!(error.outcome(), Outcome::NotSent);
     assert!(error.to_string().contains("--socket"), "{error}");
     let error =
         list(endpoint.with_diagnosis(|_| Some(CodedError::new(ErrorCode::Other, "no KVM"))));
@@ -143,10 +141,8 @@ fn a_write_that_may_have_been_applied_is_reported_as_such() {
     let (client, server, _dir) = serve(vec![String::new()]);
     let error = client.eject_guest("web").wait().unwrap_err();
     server.join().unwrap();
-    assert_eq!(
-        (error.code(), error.outcome()),
-        (ErrorCode::NoDaemon, Outcome::Unknown)
-    );
+    assert_eq!(error.code(), ErrorCode::NoDaemon);
+    assert_eq!(error.outcome(), Outcome::Unknown);
     assert!(error.message.contains("may have been applied"), "{error}");
 }
 
@@ -174,10 +170,8 @@ fn a_rejection_after_an_unknown_outcome_stays_unknown() {
     ]);
     let client = client.with_retries(Duration::from_secs(60));
     let error = client.delete::<Guest>("web").wait().unwrap_err();
-    assert_eq!(
-        (error.code(), error.outcome()),
-        (ErrorCode::NotFound, Outcome::Unknown)
-    );
+    assert_eq!(error.code(), ErrorCode::NotFound);
+    assert_eq!(error.outcome(), Outcome::Unknown);
 }
 
 #[test]

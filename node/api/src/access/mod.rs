@@ -17,7 +17,7 @@ pub(super) mod redact;
 mod scoped;
 
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use godwit_control_plane::state::{OidcClaims, Refusal, State, denied};
@@ -31,7 +31,7 @@ pub(super) use self::gate::{Gate, admit};
 pub(super) use self::scoped::Scoped;
 use crate::Freshness;
 use crate::cluster::Cluster;
-use crate::service::{look, now};
+use crate::service::{lock, look, now};
 
 /// How often a stream checks that its caller still has its rights.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -270,8 +270,4 @@ impl fmt::Debug for Access {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.basis.fmt(f)
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::future::ready;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use godwit_backup::{Id, S3Credentials};
 use godwit_control_plane::state::{DryRun, State};
@@ -21,7 +21,7 @@ use godwit_proto::process::ConsoleKind;
 use prometheus_client::registry::Registry;
 use tokio::sync::{mpsc, watch};
 
-use crate::service::{look, now};
+use crate::service::{lock, look, now};
 use crate::{
     Backups, BoxFuture, Bytes, Certificate, Cluster, ClusterStatus, Images, Notifications, Stream,
 };
@@ -54,10 +54,6 @@ pub(super) fn unsupported() -> CodedError {
         ErrorCode::RequestInvalid,
         "this request is not possible in a dry run",
     )
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Methods that return a constant.

@@ -531,7 +531,6 @@ async fn dump(api: Api, _: NoQuery) -> Result<Response, ApiError> {
 
 #[cfg(test)]
 mod tests {
-    use godwit_control_plane::workload::{Size, Workload};
     use godwit_proto::cluster::NodeCommand;
 
     use super::*;
@@ -557,30 +556,13 @@ mod tests {
 
     #[test]
     fn a_restore_avoids_a_worker_without_backup_keys() {
-        let size = Size {
-            nodes: 1,
-            guests: 0,
-            services: 0,
-        };
-        let mut workload = Workload::new(size, 1);
-        let host = workload.state.nodes().next().unwrap().id;
-        let node = NodeId::from_bytes([0; 16]).for_worker();
-        let mut report = Box::new(workload.node(1));
-        report.id = node;
-        // All generated nodes have the first pool.
+        let (mut workload, host, node, pool) = crate::tests::with_worker();
         let disks = [PlannedVolume {
-            pool: report.pools[0],
+            pool,
             size_bytes: 1 << 30,
             data_bytes: 0,
             replicas: 1,
         }];
-        let join = NodeCommand::Join {
-            report,
-            lower_baseline: true,
-        };
-        for command in [join, NodeCommand::GrantLease { node }] {
-            workload.apply(Command::Node(command)).unwrap();
-        }
         for best in [None, Some(node)] {
             assert_eq!(
                 able_node(&workload.state, &disks, best, &Rooms::new()),

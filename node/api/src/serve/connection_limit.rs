@@ -1,9 +1,11 @@
 //! A limited number of slots for connections. A connection without a request can lose its slot.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use tokio::sync::Notify;
+
+use crate::service::lock;
 
 /// A number of slots, of which some can be those of streams. A slot is settled when its connection has had a request.
 /// When all slots are taken, a new connection takes that of one that is not settled: the oldest one of the owner with the most of those. So a client
@@ -145,10 +147,6 @@ impl Drop for Slot {
         taken.settled.remove(&self.number);
         taken.streams.remove(&self.number);
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

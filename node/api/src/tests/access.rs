@@ -381,7 +381,7 @@ async fn a_member_gets_nothing_that_reaches_beyond_its_project() {
     let plain = create(&json!({}));
     let forced = admin.post("/v1/guests?force=true", plain.clone()).await;
     forced.refused(403, 82);
-    admin.post("/v1/guests", plain).await.ok();
+    admin.create("guests", plain).await;
     let forced = admin.post("/v1/guests/new/start?force=true", json!({}));
     forced.await.refused(403, 82);
     let nic = json!({"id": "net0", "anti_spoofing": false});
@@ -419,7 +419,7 @@ async fn a_quota_is_shown_with_its_use_and_limits_administrators_too() {
         let denied = caller.post("/v1/guests", json!({"name": "red/new"})).await;
         denied.refused(403, 83).says("uses 2 of 1 VMs");
     }
-    world.post("/v1/guests", json!({"name": "new"})).await.ok();
+    world.create("guests", json!({"name": "new"})).await;
     world.put("/v1/projects/default/quota", quota).await.ok();
     let denied = world.post("/v1/guests", json!({"name": "more"})).await;
     denied.refused(403, 83);

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use axum::body::Body;
 use axum::extract::Request;
 use godwit_peers::identity::ApiToken;
 use godwit_proto::api::AuditOutcome::{Denied, Failed, Interrupted, Succeeded};
@@ -11,7 +10,7 @@ use serde_json::json;
 use tokio::time::timeout;
 
 use super::World;
-use super::bad_input::Never;
+use super::images::{End, parts};
 
 /// Removes and returns the records so far.
 fn take(world: &World) -> Vec<AuditRecord> {
@@ -29,7 +28,7 @@ async fn changes_and_denials_are_audited_and_allowed_reads_are_not() {
         .await
         .refused(426, 65);
     let request = json!({"name": "new", "start": false});
-    let created = operator.post("/v1/guests", request.clone()).await.ok();
+    let created = operator.create("guests", request.clone()).await;
     operator.post("/v1/guests", request).await.refused(409, 61);
     operator.get("/metrics").await.refused(403, 82);
     let records = take(&world);
@@ -61,7 +60,8 @@ async fn changes_and_denials_are_audited_and_allowed_reads_are_not() {
 #[tokio::test]
 async fn a_change_is_audited_even_if_its_client_disconnects() {
     let world = World::new();
-    let request = Request::post("/v1/guests").body(Body::new(Never)).unwrap();
+    let stalled = parts(&[], End::Never);
+    let request = Request::post("/v1/guests").body(stalled).unwrap();
     let sent = timeout(Duration::from_millis(20), world.send(request)).await;
     assert!(sent.is_err());
     let outcomes: Vec<_> = take(&world).iter().map(|one| one.outcome).collect();

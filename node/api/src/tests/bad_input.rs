@@ -1,15 +1,13 @@
 //! Invalid requests, by mistake or on purpose.
 
-use std::pin::Pin;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::Request;
-use hyper::body::Frame;
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
+use super::images::{End, parts};
 use super::{Answer, World};
 
 /// Asks for a new VM with a body that claims to be JSON.
@@ -116,7 +114,9 @@ async fn a_body_is_json_and_of_bounded_length() {
     post(Some("application/json; charset=utf-8"), body)
         .await
         .ok();
-    post_json(&world, Body::new(Endless)).await.refused(413, 65);
+    post_json(&world, parts(&[], End::Endless))
+        .await
+        .refused(413, 65);
 }
 
 #[tokio::test]
@@ -134,23 +134,6 @@ async fn a_change_takes_no_query() {
     world.post("/v1/guests?", json!({"name": "web"})).await.ok();
 }
 
-/// A body that never ends.
-struct Endless;
-
-impl hyper::body::Body for Endless {
-    type Data = hyper::body::Bytes;
-    type Error = std::convert::Infallible;
-
-    fn poll_frame(
-        self: Pin<&mut Self>,
-        _: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Self::Data>, Self::Error>>> {
-        Poll::Ready(Some(Ok(Frame::data(hyper::body::Bytes::from_static(
-            &[b' '; 1024],
-        )))))
-    }
-}
-
 #[tokio::test]
 async fn a_path_or_method_that_is_not_there_is_told_as_json() {
     let world = World::new();
@@ -166,325 +149,107 @@ async fn a_path_or_method_that_is_not_there_is_told_as_json() {
 #[tokio::test]
 async fn a_body_that_does_not_come_ends_with_the_request() {
     let world = World::new().with_request_time(Duration::from_millis(50));
-    let answer = post_json(&world, Body::new(Never)).await;
+    let answer = post_json(&world, parts(&[], End::Never)).await;
     answer.refused(503, 75).says("Idempotency-Key");
-}
-
-/// A body that never comes.
-pub(super) struct Never;
-
-impl hyper::body::Body for Never {
-    type Data = hyper::body::Bytes;
-    type Error = std::convert::Infallible;
-
-    fn poll_frame(
-        self: Pin<&mut Self>,
-        _: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Self::Data>, Self::Error>>> {
-        Poll::Pending
-    }
 }
 
 /// A request with a valid body for every path that takes one. Paths of files in these bodies begin with
 /// `/`.
+///
+/// The backup target is not a directory, because the daemon checks the path of one, on each node that uses it.
+const REQUESTS: &str = r#"
+POST  /v1/guests {"name": "g", "labels": {"a": "b"}, "vcpus": 1, "memory_bytes": 16777216, "huge_pages": "none",
+      "cpu": "cluster", "boot": {"kernel": "/k", "initrd": "/i"},
+      "disks": [{"volume": "v", "id": "root", "read_only": false}],
+      "networks": [{"network": "lan", "mac": "52:54:00:00:00:01"}], "rng": true, "node_selector": {"zone": "a"},
+      "failover": {"restart": {"priority": 1}}, "start": true, "node": "a"}
+POST  /v1/guests/explain {"name": "g", "networks": [{"network": "lan"}], "boot": {"kernel": "/k", "initrd": "/i"}}
+POST  /v1/guests {"name": "f", "firmware": "/f", "memory_bytes": 134217728, "disks": [{"volume": "v", "cdrom": true}]}
+POST  /v1/guests/g/snapshots {"name": "s", "memory": true}
+POST  /v1/snapshots/s/rollback {"discard_changes": true, "start": false}
+POST  /v1/guests/g/clone {"name": "h", "snapshot": "s"}
+POST  /v1/security-groups {"name": "s", "guests": {"a": "b"}, "rules": ["tcp:22,from=10.0.0.0/8"]}
+PUT   /v1/security-groups/s {"guests": {"a": "b"}, "rules": ["icmp"], "revision": 1}
+POST  /v1/projects {"name": "p", "quota": {"vms": 1, "disk_bytes": 512}}
+PUT   /v1/projects/p/quota {"vms": 1, "vcpus": 1, "memory_bytes": 1, "disk_bytes": 1}
+POST  /v1/identities {"name": "i", "credential": "certificate", "certificate_sha256": "abababababababababababababababababababababababababababababababab",
+      "roles": [{"role": "viewer", "project": "default"}], "valid_seconds": 60}
+PUT   /v1/identities/i/roles {"roles": [{"role": "admin"}]}
+PUT   /v1/guests/g/agent {"enabled": true}
+POST  /v1/guests/g/backups {"target": "t", "full": true}
+POST  /v1/backup-targets {"name": "t", "location": "s3://b/p", "region": "r", "password": "p"}
+PUT   /v1/backup-targets/t/credentials {"access_key": "a", "secret_key": "s", "session_token": "t"}
+POST  /v1/receivers {"name": "x", "type": "webhook", "url": "https://a.test"}
+POST  /v1/backup-schedules {"name": "n", "target": "t", "at": ["02:00"], "days": ["mon"], "keep": {"daily": 7}}
+POST  /v1/backup-targets/t/forget {"backup": "abababababababababababababababababababababababababababababababab"}
+POST  /v1/backup-targets/t/restore {"backup": "abababababababababababababababababababababababababababababababab", "name": "h", "replicas": 2}
+POST  /v1/guests/g/template {"name": "i", "disk": "disk0"}
+POST  /v1/backup-targets/t/boot-test {"backup": "abababababababababababababababababababababababababababababababab", "expect": "login:", "timeout_seconds": 60}
+POST  /v1/backup-targets/t/repair {"password": "p"}
+POST  /v1/backup-targets/t/verify {"vm": "g"}
+POST  /v1/guests/g/start {"node": "a"}
+POST  /v1/guests/g/migrate {"target": "b"}
+POST  /v1/nodes/a/cordon {"reason": "fan"}
+POST  /v1/nodes/a/drain {"plan": "0", "parallel": 1, "terms": {"retain_ms": 1}}
+POST  /v1/nodes/a/restore {"terms": {"streams": 1}}
+PATCH /v1/guests/g/settings {"description": "a", "vcpus": 2, "labels": {"a": "b"}, "tuning": {"pinned": true},
+      "revision": 1}
+PUT   /v1/guests/g/policy {"labels": {"a": "b"}, "failover": {"restart": {"priority": 1}}, "revision": 1}
+PUT   /v1/guests/g/nic {"id": "net0", "anti_spoofing": true, "host_isolation": false, "revision": 1}
+PUT   /v1/guests/g/size {"vcpus": 2, "memory_bytes": 16777216, "revision": 1}
+PUT   /v1/guests/g/hardware {"hot_plug": true, "max_vcpus": 4, "max_memory_bytes": 1073741824, "balloon": true,
+      "min_memory_bytes": 16777216, "watchdog": true, "uuid": "01234567-89ab-cdef-0123-456789abcdef"}
+POST  /v1/guests/g/disks {"volume": "v", "id": "data", "read_only": true, "cdrom": false, "slot": 9}
+POST  /v1/guests/g/networks {"network": "lan", "id": "net1", "mac": "52:54:00:00:00:01", "slot": 9}
+POST  /v1/guests/g/remove-device {"id": "disk1"}
+PUT   /v1/guests/g/name {"name": "h"}
+PUT   /v1/guests/g/delete-protection {"enabled": true}
+PUT   /v1/nodes/a/labels {"labels": {"a": "b"}, "revision": 1}
+PATCH /v1/cluster/settings {"name": "test", "overcommit": {"cpu_permille": 1000, "memory_permille": 1000},
+      "strategy": "pack", "migrations_per_node": 1, "migrations_per_cluster": 1,
+      "lease": {"duration_ms": 3000, "renew_ms": 1000}, "revision": 1, "resync_bytes_per_second": 0,
+      "replace_replicas_after_seconds": 1, "scrub_interval_seconds": 60}
+POST  /v1/pools {"name": "p", "kind": "local", "path": "/p"}
+POST  /v1/pools {"name": "q", "kind": "rbd", "rbd_pool": "vms", "ceph": {"conf": "c", "keyring": "k"}}
+PUT   /v1/pools/q/ceph {"conf": "c", "keyring": "k", "user": "u"}
+POST  /v1/cluster/join-tokens {"worker": true}
+POST  /v1/cluster/ha/pause {"seconds": 60}
+POST  /v1/cluster/ha/resume {"force": true}
+POST  /v1/image-pulls {"source": "debian-13", "name": "i"}
+PUT   /v1/pools/p/options {"direct_io": true}
+PUT   /v1/volumes/v/size {"size_bytes": 1024}
+POST  /v1/volumes {"name": "v", "pool": "local", "node": "a", "size_bytes": 512, "replicas": 1}
+POST  /v1/retained-copies/v.1/restore {"name": "old"}
+PUT   /v1/volumes/v/replicas {"replicas": 2}
+POST  /v1/volumes/v/move {"pool": "local"}
+POST  /v1/volumes/v/discard-replica {"node": "b"}
+POST  /v1/volumes/v/recover {"node": "b", "force": true}
+POST  /v1/volumes {"name": "w", "pool": "shared",
+      "seed": {"hostname": "w", "ssh_keys": ["k"], "user_data": "u", "password": "p"}}
+POST  /v1/networks {"name": "n", "bridge": "br1"}
+PUT   /v1/guests/g/tuning {"pinned": true, "start_priority": 1, "cpu_weight": 50, "cpu_limit_permille": 500,
+      "disk_iops": 100}
+POST  /v1/rolls {"batches": [["a"]], "driver": 1, "commands": [{"digest": 1, "reboots": true}], "timeout_seconds": 9}
+POST  /v1/rolls/x/resume {"batches": [["a"]], "timeout_seconds": 9}
+POST  /v1/rolls/x/report {"driver": 1, "report": {"succeeded": {"node": "a", "index": 0}}}
+POST  /v1/rebalances {"moves": [{"guest": "g", "source": "a", "target": "b", "reason": "cpu-wait", "detail": "x", "expected_gain_permille": 1}]}
+POST  /v1/rules {"name": "r", "guests": {"a": "b"}, "rule": {"affinity": {"scope": "node"}},
+      "strength": {"preferred": {"weight": 5}}}
+"#;
+
+/// The method, path and body of each of [`REQUESTS`]. An indented line continues the one before it.
 pub(super) fn requests() -> Vec<(&'static str, &'static str, Value)> {
-    vec![
-        (
-            "POST",
-            "/v1/guests",
-            json!({
-                "name": "g", "labels": {"a": "b"}, "vcpus": 1, "memory_bytes": 1 << 24,
-                "huge_pages": "none", "cpu": "cluster", "boot": {"kernel": "/k", "initrd": "/i"},
-                "disks": [{"volume": "v", "id": "root", "read_only": false}],
-                "networks": [{"network": "lan", "mac": "52:54:00:00:00:01"}],
-                "rng": true, "node_selector": {"zone": "a"},
-                "failover": {"restart": {"priority": 1}}, "start": true, "node": "a",
-            }),
-        ),
-        (
-            "POST",
-            "/v1/guests/explain",
-            json!({
-                "name": "g", "networks": [{"network": "lan"}],
-                "boot": {"kernel": "/k", "initrd": "/i"},
-            }),
-        ),
-        (
-            "POST",
-            "/v1/guests",
-            json!({
-                "name": "f", "firmware": "/f", "memory_bytes": 1 << 27,
-                "disks": [{"volume": "v", "cdrom": true}],
-            }),
-        ),
-        (
-            "POST",
-            "/v1/guests/g/snapshots",
-            json!({"name": "s", "memory": true}),
-        ),
-        (
-            "POST",
-            "/v1/snapshots/s/rollback",
-            json!({"discard_changes": true, "start": false}),
-        ),
-        (
-            "POST",
-            "/v1/guests/g/clone",
-            json!({"name": "h", "snapshot": "s"}),
-        ),
-        (
-            "POST",
-            "/v1/security-groups",
-            json!({"name": "s", "guests": {"a": "b"}, "rules": ["tcp:22,from=10.0.0.0/8"]}),
-        ),
-        (
-            "PUT",
-            "/v1/security-groups/s",
-            json!({"guests": {"a": "b"}, "rules": ["icmp"], "revision": 1}),
-        ),
-        (
-            "POST",
-            "/v1/projects",
-            json!({"name": "p", "quota": {"vms": 1, "disk_bytes": 512}}),
-        ),
-        (
-            "PUT",
-            "/v1/projects/p/quota",
-            json!({"vms": 1, "vcpus": 1, "memory_bytes": 1, "disk_bytes": 1}),
-        ),
-        (
-            "POST",
-            "/v1/identities",
-            json!({
-                "name": "i", "credential": "certificate", "certificate_sha256": "ab".repeat(32),
-                "roles": [{"role": "viewer", "project": "default"}], "valid_seconds": 60,
-            }),
-        ),
-        (
-            "PUT",
-            "/v1/identities/i/roles",
-            json!({"roles": [{"role": "admin"}]}),
-        ),
-        ("PUT", "/v1/guests/g/agent", json!({"enabled": true})),
-        (
-            "POST",
-            "/v1/guests/g/backups",
-            json!({"target": "t", "full": true}),
-        ),
-        // The daemon checks the path of a directory, on each node that uses it.
-        (
-            "POST",
-            "/v1/backup-targets",
-            json!({"name": "t", "location": "s3://b/p", "region": "r", "password": "p"}),
-        ),
-        (
-            "PUT",
-            "/v1/backup-targets/t/credentials",
-            json!({"access_key": "a", "secret_key": "s", "session_token": "t"}),
-        ),
-        (
-            "POST",
-            "/v1/receivers",
-            json!({"name": "x", "type": "webhook", "url": "https://a.test"}),
-        ),
-        (
-            "POST",
-            "/v1/backup-schedules",
-            json!({"name": "n", "target": "t", "at": ["02:00"], "days": ["mon"], "keep": {"daily": 7}}),
-        ),
-        (
-            "POST",
-            "/v1/backup-targets/t/forget",
-            json!({"backup": "ab".repeat(32)}),
-        ),
-        (
-            "POST",
-            "/v1/backup-targets/t/restore",
-            json!({"backup": "ab".repeat(32), "name": "h", "replicas": 2}),
-        ),
-        (
-            "POST",
-            "/v1/guests/g/template",
-            json!({"name": "i", "disk": "disk0"}),
-        ),
-        (
-            "POST",
-            "/v1/backup-targets/t/boot-test",
-            json!({"backup": "ab".repeat(32), "expect": "login:", "timeout_seconds": 60}),
-        ),
-        (
-            "POST",
-            "/v1/backup-targets/t/repair",
-            json!({"password": "p"}),
-        ),
-        ("POST", "/v1/backup-targets/t/verify", json!({"vm": "g"})),
-        ("POST", "/v1/guests/g/start", json!({"node": "a"})),
-        ("POST", "/v1/guests/g/migrate", json!({"target": "b"})),
-        ("POST", "/v1/nodes/a/cordon", json!({"reason": "fan"})),
-        (
-            "POST",
-            "/v1/nodes/a/drain",
-            json!({"plan": "0", "parallel": 1, "terms": {"retain_ms": 1}}),
-        ),
-        (
-            "POST",
-            "/v1/nodes/a/restore",
-            json!({"terms": {"streams": 1}}),
-        ),
-        (
-            "PATCH",
-            "/v1/guests/g/settings",
-            json!({"description": "a", "vcpus": 2, "labels": {"a": "b"}, "tuning": {"pinned": true}, "revision": 1}),
-        ),
-        (
-            "PUT",
-            "/v1/guests/g/policy",
-            json!({"labels": {"a": "b"}, "failover": {"restart": {"priority": 1}}, "revision": 1}),
-        ),
-        (
-            "PUT",
-            "/v1/guests/g/nic",
-            json!({"id": "net0", "anti_spoofing": true, "host_isolation": false, "revision": 1}),
-        ),
-        (
-            "PUT",
-            "/v1/guests/g/size",
-            json!({"vcpus": 2, "memory_bytes": 1 << 24, "revision": 1}),
-        ),
-        (
-            "PUT",
-            "/v1/guests/g/hardware",
-            json!({
-                "hot_plug": true, "max_vcpus": 4, "max_memory_bytes": 1 << 30, "balloon": true,
-                "min_memory_bytes": 1 << 24, "watchdog": true, "uuid": "01234567-89ab-cdef-0123-456789abcdef",
-            }),
-        ),
-        (
-            "POST",
-            "/v1/guests/g/disks",
-            json!({"volume": "v", "id": "data", "read_only": true, "cdrom": false, "slot": 9}),
-        ),
-        (
-            "POST",
-            "/v1/guests/g/networks",
-            json!({"network": "lan", "id": "net1", "mac": "52:54:00:00:00:01", "slot": 9}),
-        ),
-        ("POST", "/v1/guests/g/remove-device", json!({"id": "disk1"})),
-        ("PUT", "/v1/guests/g/name", json!({"name": "h"})),
-        (
-            "PUT",
-            "/v1/guests/g/delete-protection",
-            json!({"enabled": true}),
-        ),
-        (
-            "PUT",
-            "/v1/nodes/a/labels",
-            json!({"labels": {"a": "b"}, "revision": 1}),
-        ),
-        (
-            "PATCH",
-            "/v1/cluster/settings",
-            json!({
-                "name": "test", "overcommit": {"cpu_permille": 1000, "memory_permille": 1000},
-                "strategy": "pack", "migrations_per_node": 1, "migrations_per_cluster": 1,
-                "lease": {"duration_ms": 3000, "renew_ms": 1000}, "revision": 1,
-                "resync_bytes_per_second": 0, "replace_replicas_after_seconds": 1, "scrub_interval_seconds": 60,
-            }),
-        ),
-        (
-            "POST",
-            "/v1/pools",
-            json!({"name": "p", "kind": "local", "path": "/p"}),
-        ),
-        (
-            "POST",
-            "/v1/pools",
-            json!({"name": "q", "kind": "rbd", "rbd_pool": "vms", "ceph": {"conf": "c", "keyring": "k"}}),
-        ),
-        (
-            "PUT",
-            "/v1/pools/q/ceph",
-            json!({"conf": "c", "keyring": "k", "user": "u"}),
-        ),
-        ("POST", "/v1/cluster/join-tokens", json!({"worker": true})),
-        ("POST", "/v1/cluster/ha/pause", json!({"seconds": 60})),
-        ("POST", "/v1/cluster/ha/resume", json!({"force": true})),
-        (
-            "POST",
-            "/v1/image-pulls",
-            json!({"source": "debian-13", "name": "i"}),
-        ),
-        ("PUT", "/v1/pools/p/options", json!({"direct_io": true})),
-        ("PUT", "/v1/volumes/v/size", json!({"size_bytes": 1024})),
-        (
-            "POST",
-            "/v1/volumes",
-            json!({"name": "v", "pool": "local", "node": "a", "size_bytes": 512, "replicas": 1}),
-        ),
-        (
-            "POST",
-            "/v1/retained-copies/v.1/restore",
-            json!({"name": "old"}),
-        ),
-        ("PUT", "/v1/volumes/v/replicas", json!({"replicas": 2})),
-        ("POST", "/v1/volumes/v/move", json!({"pool": "local"})),
-        (
-            "POST",
-            "/v1/volumes/v/discard-replica",
-            json!({"node": "b"}),
-        ),
-        (
-            "POST",
-            "/v1/volumes/v/recover",
-            json!({"node": "b", "force": true}),
-        ),
-        (
-            "POST",
-            "/v1/volumes",
-            json!({
-                "name": "w", "pool": "shared",
-                "seed": {"hostname": "w", "ssh_keys": ["k"], "user_data": "u", "password": "p"},
-            }),
-        ),
-        (
-            "POST",
-            "/v1/networks",
-            json!({"name": "n", "bridge": "br1"}),
-        ),
-        (
-            "PUT",
-            "/v1/guests/g/tuning",
-            json!({"pinned": true, "start_priority": 1, "cpu_weight": 50, "cpu_limit_permille": 500, "disk_iops": 100}),
-        ),
-        (
-            "POST",
-            "/v1/rolls",
-            json!({"batches": [["a"]], "driver": 1, "commands": [{"digest": 1, "reboots": true}], "timeout_seconds": 9}),
-        ),
-        (
-            "POST",
-            "/v1/rolls/x/resume",
-            json!({"batches": [["a"]], "timeout_seconds": 9}),
-        ),
-        (
-            "POST",
-            "/v1/rolls/x/report",
-            json!({"driver": 1, "report": {"succeeded": {"node": "a", "index": 0}}}),
-        ),
-        (
-            "POST",
-            "/v1/rebalances",
-            json!({"moves": [{"guest": "g", "source": "a", "target": "b", "reason": "cpu-wait", "detail": "x", "expected_gain_permille": 1}]}),
-        ),
-        (
-            "POST",
-            "/v1/rules",
-            json!({
-                "name": "r", "guests": {"a": "b"}, "rule": {"affinity": {"scope": "node"}},
-                "strength": {"preferred": {"weight": 5}},
-            }),
-        ),
-    ]
+    let lines = REQUESTS
+        .match_indices('\n')
+        .map(|(at, _)| &REQUESTS[at + 1..]);
+    let starts = lines.filter(|text| text.starts_with(char::is_uppercase));
+    let request = |text: &'static str| {
+        let (head, body) = text.split_at(text.find('{').unwrap());
+        let (method, path) = head.trim().split_once(' ').unwrap();
+        let body = serde_json::Deserializer::from_str(body).into_iter().next();
+        (method, path.trim(), body.unwrap().unwrap())
+    };
+    starts.map(request).collect()
 }
 
 fn value() -> impl Strategy<Value = Value> {

@@ -29,7 +29,7 @@ async fn only_a_vm_that_runs_undisturbed_can_be_reset() {
 #[tokio::test]
 async fn a_stopped_vm_and_an_old_cluster_say_what_an_operation_needs() {
     let (stopped, old) = (World::with_web(false).await, World::new());
-    old.post("/v1/guests", json!({"name": "web"})).await.ok();
+    old.create("guests", json!({"name": "web"})).await;
     for request in [
         "POST reboot",
         "POST reset",
@@ -69,7 +69,7 @@ async fn a_rename_can_be_resent_after_the_old_name_has_gone_to_another_vm() {
     };
     let renamed = rename().await;
     assert_eq!(renamed["object"]["name"], "www");
-    world.post("/v1/guests", json!({"name": "web"})).await.ok();
+    world.create("guests", json!({"name": "web"})).await;
     assert_eq!(rename().await["id"], renamed["id"]);
     for (name, status, code) in [("www", 409, 61), ("W W", 400, 65)] {
         let answer = world.web("PUT name", json!({"name": name})).await;

@@ -40,7 +40,7 @@ async fn a_token_is_shown_once_and_has_only_its_roles_on_the_socket_too() {
     assert_eq!(caller["name"], "identity ci");
     assert_eq!(caller["expires"], first["object"]["expires"]);
     ci.get("/v1/cluster/state").await.refused(403, 78);
-    ci.post("/v1/guests", json!({"name": "web"})).await.ok();
+    ci.create("guests", json!({"name": "web"})).await;
     assert_eq!(world.last_actor(), "identity ci");
     let roles = json!({"roles": [{"role": "viewer"}]});
     world.put("/v1/identities/ci/roles", roles).await.ok();

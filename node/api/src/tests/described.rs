@@ -126,10 +126,8 @@ async fn the_document_is_served_and_has_every_path_once() {
     let count = ids.len();
     ids.sort_unstable();
     ids.dedup();
-    assert_eq!(
-        (ids.len(), count),
-        (count, super::super::openapi::operations())
-    );
+    assert_eq!(ids.len(), count);
+    assert_eq!(count, super::super::openapi::operations());
     // Links of Rust's documentation lead nowhere here.
     assert!(!DOCUMENT.to_string().contains("[`"));
 }

@@ -15,7 +15,7 @@ const RECEIPT: &str = r#"{"rounds": [{"round": 1, "duration_ms": 2000.0, "pages"
 async fn guests(world: &World, names: &[&str]) {
     for name in names {
         let request = json!({"name": name, "node": "a", "memory_bytes": 1_u64 << 30, "failover": {"restart": {"priority": 1}}});
-        world.post("/v1/guests", request).await.ok();
+        world.create("guests", request).await;
         world.fake.report(name, ObservedState::Running);
     }
 }
@@ -145,7 +145,7 @@ async fn what_cannot_be_drained_or_undone_says_why() {
         .refused(404, 60);
     guests(&world, &["pinned"]).await;
     let policy = json!({"name": "far", "node": "a", "node_selector": {"zone": "a"}});
-    world.post("/v1/guests", policy).await.ok();
+    world.create("guests", policy).await;
     world.fake.report("far", ObservedState::Running);
     let plan = world.get("/v1/nodes/a/drain").await.ok();
     let blocked = &plan["blocked"][0];

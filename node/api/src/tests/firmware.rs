@@ -40,7 +40,7 @@ async fn a_guest_with_firmware_runs_where_there_is_some_and_its_cd_can_be_ejecte
         "name": "web", "firmware": "auto",
         "disks": [{"volume": "root"}, {"volume": "setup", "cdrom": true}],
     });
-    let made = world.post("/v1/guests", request).await.ok()["object"].clone();
+    let made = world.create("guests", request).await["object"].clone();
     assert_eq!(made["node"]["name"], "b");
     assert_eq!(made["firmware"], "auto");
     assert_eq!(made["boot"], json!({}));

@@ -18,9 +18,9 @@ async fn world() -> World {
     let world = World::over(Fake::with_nodes(&["a", "b", "c"]));
     world.fake.raise_level();
     let volume = json!({"name": "v", "pool": "local", "node": "b", "size_bytes": 1 << 30});
-    world.post("/v1/volumes", volume).await.ok();
+    world.create("volumes", volume).await;
     let vm = json!({"name": "web", "node": "a", "failover": {"restart": {}}});
-    world.post("/v1/guests", vm).await.ok();
+    world.create("guests", vm).await;
     world.fake.report("web", ObservedState::Running);
     world
 }
@@ -61,7 +61,7 @@ async fn a_shortage_of_capacity_names_the_node_and_what_is_missing() {
     let world = World::new();
     for (name, node) in [("web", "a"), ("db", "b")] {
         let vm = json!({"name": name, "node": node, "memory_bytes": 5_u64 << 30, "failover": {"restart": {}}});
-        world.post("/v1/guests", vm).await.ok();
+        world.create("guests", vm).await;
     }
     let summary = read(&world, "/v1/cluster").await["survival"]["summary"].take();
     assert_eq!(summary["headline"], "insufficient");

@@ -25,7 +25,7 @@ impl World {
 async fn with_node_rule() -> World {
     let world = World::with_teams().await;
     let rule = json!({"name": "safe", "guests": {"data": "secret"}, "rule": {"node-affinity": {"nodes": {"zone": "a"}}}});
-    world.post("/v1/rules", rule).await.ok();
+    world.create("rules", rule).await;
     world
 }
 
@@ -51,9 +51,8 @@ async fn taking_the_last_security_group_gets_a_warning_or_a_rejection() {
             }
             if has_other {
                 member
-                    .post("/v1/security-groups", json!({"name": "all"}))
-                    .await
-                    .ok();
+                    .create("security-groups", json!({"name": "all"}))
+                    .await;
             }
             let member = match header {
                 Some(value) => member.with_header(ALLOW_OPEN, value),
@@ -77,10 +76,7 @@ async fn taking_the_last_security_group_gets_a_warning_or_a_rejection() {
 #[tokio::test]
 async fn a_clone_without_a_group_and_a_rule_without_effect_get_a_warning() {
     let world = World::with_teams().await;
-    world
-        .post("/v1/projects", json!({"name": "bare"}))
-        .await
-        .ok();
+    world.create("projects", json!({"name": "bare"})).await;
     for (name, warns) in [
         ("red/copy", false),
         ("blue/copy", false),
@@ -167,7 +163,7 @@ async fn a_member_is_denied_an_effect_whichever_option_has_it() {
     }
     let modest =
         json!({"cpu": "host", "failover": {"restart": {}}, "labels": {"stop-grace": "300"}});
-    member.post("/v1/guests", vm("new", &modest)).await.ok();
+    member.create("guests", vm("new", &modest)).await;
     member
         .post_empty("/v1/guests/web/stop?grace=301")
         .await
@@ -213,7 +209,7 @@ async fn what_an_operator_gave_a_vm_does_not_lock_its_team_out() {
         let own = format!("vm{number}");
         world.volumes(&[&name]).await;
         gift["disks"] = json!([{"volume": name}]);
-        world.post("/v1/guests", vm(&name, &gift)).await.ok();
+        world.create("guests", vm(&name, &gift)).await;
 
         gift["labels"]["tier"] = json!("new");
         member.set_labels(&own, &gift["labels"]).await.ok();
@@ -299,7 +295,7 @@ async fn a_clone_that_loses_a_label_is_neither_open_nor_free_to_run_anywhere() {
     let labels = json!({"data": "secret"});
     let apart =
         json!({"name": "apart", "guests": labels, "rule": {"anti-affinity": {"scope": "node"}}});
-    world.post("/v1/rules", apart).await.ok();
+    world.create("rules", apart).await;
     world.set_labels("red/db", &labels).await.ok();
     let member = world.member("operator").await;
     member.put(GROUP, json!({"guests": labels})).await.ok();

@@ -20,7 +20,7 @@ async fn a_guest_is_made_and_started_where_the_scheduler_wants_it() {
     assert_eq!(guest["intent"], "running");
     assert_eq!(guest["node"]["name"], "a");
     // Both nodes are equally empty, so the second guest is placed on the other one.
-    let other = world.post("/v1/guests", json!({"name": "db"})).await.ok();
+    let other = world.create("guests", json!({"name": "db"})).await;
     assert_eq!(other["object"]["node"]["name"], "b");
     for name in ["web", made["id"].as_str().unwrap()] {
         let shown = world.get(&format!("/v1/guests/{name}")).await.ok();
@@ -33,7 +33,7 @@ async fn a_guest_is_made_and_started_where_the_scheduler_wants_it() {
 async fn a_guest_has_all_that_was_asked_for() {
     let world = World::new();
     let volume = json!({"name": "root", "pool": "shared", "size_bytes": 1 << 30});
-    world.post("/v1/volumes", volume).await.ok();
+    world.create("volumes", volume).await;
     let request = json!({
         "name": "full",
         "labels": {"tier": "web"},
@@ -49,7 +49,7 @@ async fn a_guest_has_all_that_was_asked_for() {
         "failover": {"restart": {"priority": 9}},
         "start": false,
     });
-    let guest = world.post("/v1/guests", request.clone()).await.ok()["object"].clone();
+    let guest = world.create("guests", request.clone()).await["object"].clone();
     for field in [
         "labels",
         "vcpus",
@@ -77,7 +77,7 @@ async fn a_guest_has_all_that_was_asked_for() {
 #[tokio::test]
 async fn a_guest_is_stopped_and_deleted() {
     let world = World::new();
-    world.post("/v1/guests", json!({"name": "web"})).await.ok();
+    world.create("guests", json!({"name": "web"})).await;
     world.fake.report("web", ObservedState::Running);
     world.delete("/v1/guests/web").await.refused(409, 24);
     let stopping = world.post("/v1/guests/web/stop", json!({})).await;
@@ -97,7 +97,7 @@ async fn a_guest_is_stopped_and_deleted() {
 async fn a_stopped_guest_gets_another_size_and_keeps_the_rest() {
     let world = World::new();
     let request = json!({"name": "web", "vcpus": 2, "start": false, "labels": {"a": "b"}});
-    let before = world.post("/v1/guests", request).await.ok()["object"].clone();
+    let before = world.create("guests", request).await["object"].clone();
     let size = |request| world.set("web", "size", request);
     let larger = json!({"memory_bytes": 3_u64 << 30, "revision": before["revision"]});
     let after = size(larger.clone()).await.ok()["object"].clone();
@@ -118,7 +118,7 @@ async fn a_guest_is_ended_at_once_also_while_it_is_being_stopped() {
     force().await.refused(404, 60);
     for is_stopping in [false, true] {
         world.delete("/v1/guests/web").await;
-        world.post("/v1/guests", json!({"name": "web"})).await.ok();
+        world.create("guests", json!({"name": "web"})).await;
         world.fake.report("web", ObservedState::Running);
         if is_stopping {
             world.post_empty("/v1/guests/web/stop").await.ok();
@@ -149,7 +149,7 @@ async fn a_guest_that_fits_nowhere_is_not_made_and_every_node_says_why() {
     // A stopped guest can be created; then only its start is refused.
     let mut stopped = request;
     stopped["start"] = false.into();
-    world.post("/v1/guests", stopped).await.ok();
+    world.create("guests", stopped).await;
     world.act("big", "start", json!({})).await.refused(422, 63);
 }
 
@@ -157,10 +157,10 @@ async fn a_guest_that_fits_nowhere_is_not_made_and_every_node_says_why() {
 async fn a_node_that_is_named_is_taken_or_says_why_not() {
     let world = World::new();
     let on_b = json!({"name": "web", "node": "b"});
-    let made = world.post("/v1/guests", on_b).await.ok();
+    let made = world.create("guests", on_b).await;
     assert_eq!(made["object"]["node"]["name"], "b");
     let stopped = json!({"name": "db", "start": false, "memory_bytes": 8_u64 << 30});
-    world.post("/v1/guests", stopped).await.ok();
+    world.create("guests", stopped).await;
     let before = world.fake.proposed.load(Ordering::SeqCst);
     let start_on = |node| world.act("db", "start", json!({"node": node}));
     let refused = start_on("b").await.refused(422, 63);
@@ -198,7 +198,7 @@ async fn guests_that_are_started_at_once_are_spread() {
     let starts = Vec::from_iter((0..4).map(|n| {
         let world = world.clone();
         let guest = json!({"name": format!("web-{n}")});
-        tokio::spawn(async move { world.post("/v1/guests", guest).await.ok() })
+        tokio::spawn(async move { world.create("guests", guest).await })
     }));
     let mut nodes = Vec::new();
     for start in starts {
@@ -290,7 +290,7 @@ async fn where_a_guest_would_go_is_explained() {
     );
     assert_eq!(explained["nodes"][1]["verdict"], "chosen");
     assert_eq!(world.fake.state().guests().len(), 0);
-    world.post("/v1/guests", request).await.ok();
+    world.create("guests", request).await;
     // The guest runs on b, so the explanation is about where it could move.
     let explained = world.get("/v1/guests/web/explain").await.ok();
     assert!(explained["chosen"].is_null());
@@ -319,7 +319,7 @@ async fn a_guest_that_gets_no_kvm_is_told_why() {
             "it has no KVM, but the VM does not fit or has failed on every KVM node"
         ])
     );
-    world.post("/v1/guests", request).await.ok();
+    world.create("guests", request).await;
     let guest = world.get("/v1/guests/web").await.ok();
     assert_eq!(guest["processor"], "software");
 }
@@ -330,7 +330,7 @@ async fn guests_are_listed_in_parts_by_node_and_by_label() {
     for number in 0..5 {
         let tier = if number % 2 == 0 { "web" } else { "db" };
         let request = json!({"name": format!("g{number}"), "labels": {"tier": tier}, "memory_bytes": 1 << 24});
-        world.post("/v1/guests", request).await.ok();
+        world.create("guests", request).await;
     }
     let (mut names, mut after) = (Vec::new(), String::new());
     for _ in 0..3 {

@@ -25,7 +25,7 @@ impl World {
             "name": "web", "memory_bytes": GIB, "start": start,
             "disks": [{"volume": "root"}], "networks": [{"network": "lan"}],
         });
-        world.post("/v1/guests", web).await.ok();
+        world.create("guests", web).await;
         if start {
             world.fake.report("web", ObservedState::Running);
         }
@@ -124,7 +124,7 @@ async fn new_vms_get_the_optional_hardware_that_fits() {
     let mut disks = Vec::new();
     for name in (0..12).map(|number| format!("v{number}")) {
         let volume = json!({"name": name, "pool": "shared", "size_bytes": 512});
-        world.post("/v1/volumes", volume).await.ok();
+        world.create("volumes", volume).await;
         disks.push(json!({"volume": name}));
     }
     for (world, mut request, expected) in [
@@ -149,7 +149,7 @@ async fn new_vms_get_the_optional_hardware_that_fits() {
         ),
     ] {
         (request["name"], request["start"]) = ("web".into(), false.into());
-        let vm = world.post("/v1/guests", request.clone()).await.ok();
+        let vm = world.create("guests", request.clone()).await;
         let options = &vm["object"]["hardware"];
         let found = ["hot_plug", "balloon", "watchdog"].map(|name| options[name] == true);
         assert_eq!(found, expected, "{request}");
@@ -320,7 +320,7 @@ async fn a_size_that_the_node_lacks_is_rejected_and_can_be_explained() {
     let world = World::with_web(true).await;
     let node = world.get("/v1/guests/web").await.ok()["node"]["name"].clone();
     let big = json!({"name": "big", "memory_bytes": 6 * GIB, "node": node});
-    world.post("/v1/guests", big).await.ok();
+    world.create("guests", big).await;
     let rejected = world
         .web("PUT size", json!({"memory_bytes": 3 * GIB}))
         .await;

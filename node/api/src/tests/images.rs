@@ -12,17 +12,18 @@ use serde_json::{Value, json};
 
 use super::{Answer, World};
 
-/// A body of some parts, which then ends, breaks off or stalls.
+/// A body of some parts, which then ends, breaks off, stalls or goes on forever.
 struct Parts {
     left: Vec<&'static [u8]>,
     then: End,
 }
 
 #[derive(Clone, Copy, PartialEq)]
-enum End {
+pub(super) enum End {
     Well,
     Broken,
     Never,
+    Endless,
 }
 
 impl hyper::body::Body for Parts {
@@ -40,6 +41,7 @@ impl hyper::body::Body for Parts {
             End::Well => Poll::Ready(None),
             End::Broken => Poll::Ready(Some(Err(std::io::ErrorKind::ConnectionReset.into()))),
             End::Never => Poll::Pending,
+            End::Endless => Poll::Ready(Some(Ok(Frame::data(vec![b' '; 1024].into())))),
         }
     }
 }
@@ -51,7 +53,7 @@ async fn import(world: &World, query: &str, body: Body) -> Answer {
 }
 
 /// A body whose length is not told.
-fn parts(left: &[&'static [u8]], then: End) -> Body {
+pub(super) fn parts(left: &[&'static [u8]], then: End) -> Body {
     Body::new(Parts {
         left: left.to_vec(),
         then,
@@ -225,7 +227,7 @@ async fn a_volume_gets_the_content_of_an_image_and_at_least_its_size() {
         ("here", json!({"pool": "local"}), 1024),
         ("there", json!({"pool": "local", "node": "b"}), 1024),
     ] {
-        let made = world.post("/v1/volumes", volume(name, more)).await.ok();
+        let made = world.create("volumes", volume(name, more)).await;
         assert_eq!(made["object"]["size_bytes"], size, "{name}");
         let node = made["object"]["node"]["name"].as_str();
         let wanted = [("here", "a"), ("there", "b")];

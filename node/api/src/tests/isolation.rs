@@ -146,7 +146,7 @@ async fn an_error_does_not_show_whether_an_object_of_another_project_exists() {
     }
     admin.get("/v1/guests/hidden-web").await.refused(404, 60);
     let name = json!({"name": "hidden-web", "start": false});
-    admin.post("/v1/guests", name).await.ok();
+    admin.create("guests", name).await;
 }
 
 #[tokio::test]
@@ -292,7 +292,7 @@ async fn a_member_keeps_the_backups_of_deleted_vms() {
     let world = World::with_teams().await;
     let member = world.member("operator").await;
     let request = json!({"name": "gone", "start": false});
-    let created = member.post("/v1/guests", request).await.ok();
+    let created = member.create("guests", request).await;
     member.delete("/v1/guests/gone").await.ok();
     member.get("/v1/guests/gone").await.refused(404, 60);
     let source = BackupSource {
@@ -379,7 +379,7 @@ async fn a_name_is_in_the_project_of_the_request_unless_it_names_one() {
         (&blue, "one", "blue/one"),
     ] {
         let request = json!({"name": written, "start": false});
-        let created = caller.post("/v1/guests", request).await.ok();
+        let created = caller.create("guests", request).await;
         assert_eq!(created["object"]["name"], stored);
         let path = format!("/v1/guests/{}", written.replace('/', "%2F"));
         assert_eq!(caller.get(&path).await.ok()["id"], created["id"]);

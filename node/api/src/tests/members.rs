@@ -10,9 +10,8 @@ use super::World;
 async fn nodes_are_shown_with_what_they_have_and_what_is_used() {
     let world = World::new();
     world
-        .post("/v1/guests", json!({"name": "web", "vcpus": 2}))
-        .await
-        .ok();
+        .create("guests", json!({"name": "web", "vcpus": 2}))
+        .await;
     let page = world.get("/v1/nodes").await.ok();
     assert_eq!(page["items"].as_array().unwrap().len(), 2);
     let node = world.get("/v1/nodes/a").await.ok();
@@ -33,7 +32,7 @@ async fn a_node_is_cordoned_and_uncordoned() {
     let fan = json!({"reason": "fan"});
     let cordoned = world.post("/v1/nodes/a/cordon", fan.clone()).await.ok();
     assert_eq!(cordoned["object"]["scheduling"], json!({"cordoned": fan}));
-    let made = world.post("/v1/guests", json!({"name": "web"})).await.ok();
+    let made = world.create("guests", json!({"name": "web"})).await;
     assert_eq!(made["object"]["node"]["name"], "b");
     let open = world.post_empty("/v1/nodes/a/uncordon").await.ok();
     assert_eq!(open["object"]["scheduling"], "enabled");
@@ -47,7 +46,7 @@ async fn a_node_is_cordoned_and_uncordoned() {
 async fn a_node_is_drained_once_and_the_drain_is_an_operation() {
     let world = World::new();
     let on_a = json!({"name": "web", "node": "a"});
-    world.post("/v1/guests", on_a).await.ok();
+    world.create("guests", on_a).await;
     let path = "/v1/nodes/a/drain";
     let begun = world.with_body("POST", path, "", Some("k")).await;
     assert_eq!(begun.status, 202);
@@ -67,7 +66,7 @@ async fn a_node_is_drained_once_and_the_drain_is_an_operation() {
 async fn a_node_with_guests_is_removed_by_force_only() {
     let world = World::new();
     let on_a = json!({"name": "web", "node": "a"});
-    world.post("/v1/guests", on_a).await.ok();
+    world.create("guests", on_a).await;
     world.delete("/v1/nodes/a").await.refused(409, 66);
     world.delete("/v1/nodes/a?hard=true").await.refused(400, 65);
     // The node runs, so its guests would run on there.
@@ -99,7 +98,7 @@ async fn labels_are_replaced_unless_the_node_changed_since_it_was_read() {
 #[tokio::test]
 async fn the_cluster_tells_where_it_stands_also_without_a_majority() {
     let world = World::new();
-    world.post("/v1/guests", json!({"name": "web"})).await.ok();
+    world.create("guests", json!({"name": "web"})).await;
     world.fake.quorum.store(false, Ordering::SeqCst);
     let status = world.get("/v1/cluster").await.ok();
     assert_eq!(status["name"], "test");

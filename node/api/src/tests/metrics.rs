@@ -28,7 +28,7 @@ pub(super) async fn metrics(world: &World) -> String {
 #[tokio::test]
 async fn metrics_count_objects_and_requests_and_have_the_daemons() {
     let world = World::new();
-    world.post("/v1/guests", json!({"name": "web"})).await.ok();
+    world.create("guests", json!({"name": "web"})).await;
     world.get("/v1/guests/nobody").await.refused(404, 60);
     world.get("/v1/nowhere").await.refused(404, 60);
     let text = world.get("/metrics").await;
@@ -55,7 +55,7 @@ async fn metrics_tell_of_guests_that_do_not_run_as_they_should_and_would_not_aft
     let world = World::new();
     for name in ["web", "db", "cache"] {
         let guest = json!({"name": name, "node": "a", "failover": {"restart": {"priority": 1}}});
-        world.post("/v1/guests", guest).await.ok();
+        world.create("guests", guest).await;
         world.fake.report(name, ObservedState::Running);
     }
     let healthy = [

@@ -48,7 +48,9 @@ use axum::Router;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::{HeaderMap, StatusCode};
-use godwit_proto::cluster::{FeatureLevel, ObservedState};
+use godwit_control_plane::workload::{Size, Workload};
+use godwit_proto::cluster::{Command, FeatureLevel, NodeCommand, ObservedState};
+use godwit_proto::id::{NodeId, PoolId};
 use http_body_util::BodyExt;
 use hyper_util::service::TowerToHyperService;
 use serde_json::{Value, json};
@@ -65,6 +67,30 @@ fn few() -> Limits {
         streams: 96,
         ..Limits::default()
     }
+}
+
+/// A cluster of one host and a worker that claims the host's pool, with the IDs of the three.
+pub(crate) fn with_worker() -> (Workload, NodeId, NodeId, PoolId) {
+    let size = Size {
+        nodes: 1,
+        guests: 0,
+        services: 0,
+    };
+    let mut workload = Workload::new(size, 1);
+    let host = workload.state.nodes().next().unwrap().id;
+    let node = NodeId::from_bytes([0; 16]).for_worker();
+    let mut report = Box::new(workload.node(1));
+    report.id = node;
+    // All generated nodes have the first pool.
+    let pool = report.pools[0];
+    let join = NodeCommand::Join {
+        report,
+        lower_baseline: true,
+    };
+    for command in [join, NodeCommand::GrantLease { node }] {
+        workload.apply(Command::Node(command)).unwrap();
+    }
+    (workload, host, node, pool)
 }
 
 fn vm_path(vm: &str, rest: &str) -> String {
@@ -153,6 +179,11 @@ impl World {
         };
         let router = router(self.fake.clone(), options);
         Self { router, ..self }
+    }
+
+    /// Creates an object, and returns the response.
+    async fn create(&self, collection: &str, body: Value) -> Value {
+        self.post(&format!("/v1/{collection}"), body).await.ok()
     }
 
     /// Creates a VM that runs on node `a`.

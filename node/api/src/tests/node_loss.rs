@@ -21,7 +21,7 @@ async fn room_for_a_node_loss_is_kept_on_request_and_force_takes_it() {
     assert!(kept["warnings"].is_null(), "{kept:#}");
     assert_eq!(is_kept("/v1/cluster").await, true);
 
-    world.post("/v1/guests", guest("web", "a")).await.ok();
+    world.create("guests", guest("web", "a")).await;
     world.fake.report("web", ObservedState::Running);
     let refused = world.post("/v1/guests", guest("db", "b")).await;
     refused.refused(422, 79).says("if node a failed");
@@ -42,7 +42,7 @@ async fn room_for_a_node_loss_is_kept_on_request_and_force_takes_it() {
     let mut stopped = guest("db", "b");
     stopped["start"] = false.into();
     stopped.as_object_mut().unwrap().remove("node");
-    world.post("/v1/guests", stopped).await.ok();
+    world.create("guests", stopped).await;
     let start = json!({"node": "b"});
     let path = "/v1/guests/db/start";
     world.post(path, start.clone()).await.refused(422, 79);

@@ -23,7 +23,7 @@ async fn world() -> World {
     ] {
         let oidc = json!({"issuer": ISSUER, claim: value});
         let request = json!({"name": name, "credential": "oidc", "oidc": oidc, "roles": [role]});
-        world.post("/v1/identities", request).await.ok();
+        world.create("identities", request).await;
     }
     world.revoke("former").await;
     world.revoke("eve").await;
@@ -124,7 +124,7 @@ async fn a_join_token_is_valid_only_while_its_creator_is_a_cluster_administrator
         let name = format!("only-{subject}");
         let oidc = json!({"issuer": ISSUER, "subject": subject});
         let request = json!({"name": name, "credential": "oidc", "oidc": oidc, "roles": [{"role": "viewer"}]});
-        world.post("/v1/identities", request).await.ok();
+        world.create("identities", request).await;
         assert!(!is_valid(text));
     }
     assert!(is_valid(&joe));

@@ -24,7 +24,7 @@ async fn a_new_vm_with_firmware_is_a_pc_from_level_4_which_released_clients_can_
     let world = super::firmware::world(&[]).await;
     for machine in ["minimal", "pc"] {
         let request = json!({"name": machine, "firmware": "auto", "start": false});
-        let created = world.post("/v1/guests", request).await.ok();
+        let created = world.create("guests", request).await;
         assert_eq!(created["object"]["pc"], json!({"machine": machine}));
         assert!(created["object"]["hardware"]["pc"].is_null());
         if machine == "minimal" {
@@ -38,7 +38,7 @@ async fn a_new_vm_with_firmware_is_a_pc_from_level_4_which_released_clients_can_
 #[tokio::test]
 async fn connections_stay_through_hot_plug_and_are_in_the_definition() {
     let world = world().await;
-    world.post("/v1/guests", web()).await.ok();
+    world.create("guests", web()).await;
     world.fake.report("web", ObservedState::Running);
     let sata = json!({"volume": "iso", "cdrom": true});
     world.web("POST disks", sata).await.refused(409, 24);
@@ -95,7 +95,7 @@ async fn the_state_of_a_tpm_does_not_become_a_visible_disk() {
     let world = world().await;
     let disks = json!([{"volume": "root"}, {"volume": "data", "id": "tpm-state"}]);
     let request = json!({"name": "web", "firmware": "auto", "start": false, "disks": disks});
-    world.post("/v1/guests", request).await.ok();
+    world.create("guests", request).await;
     let minimal = json!({"pc": {"machine": "minimal"}});
     world.web("PUT hardware", minimal).await.says("TPM's keys");
 }

@@ -28,7 +28,7 @@ async fn the_name_of_a_vm_stands_for_its_latest_migration() {
     let by_id = format!("/v1/migrations/{}", found["guest"]["id"].as_str().unwrap());
     assert_eq!(world.get(&by_id).await.ok()["id"], second["id"]);
 
-    world.post("/v1/guests", json!({"name": "db"})).await.ok();
+    world.create("guests", json!({"name": "db"})).await;
     world.get("/v1/migrations/db").await.refused(404, 60);
 }
 

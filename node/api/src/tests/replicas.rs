@@ -20,7 +20,7 @@ async fn world(nodes: &[&str]) -> World {
     let world = World::over(Fake::with_nodes(nodes));
     world.fake.raise_level();
     let volume = json!({"name": "v", "pool": "local", "node": "a", "size_bytes": 1 << 30});
-    world.post("/v1/volumes", volume).await.ok();
+    world.create("volumes", volume).await;
     world
 }
 
@@ -46,9 +46,8 @@ fn assert_contains(text: &str, part: &str) {
 async fn an_ha_vm_is_protected_while_a_second_replica_is_in_sync() {
     let world = world(&["a", "b", "c"]).await;
     world
-        .post("/v1/guests", vm("failover", json!({"restart": {}})))
-        .await
-        .ok();
+        .create("guests", vm("failover", json!({"restart": {}})))
+        .await;
     world.fake.report("db", ObservedState::Running);
     let expect = async |state: &str, is_protected: bool| {
         let guest = world.get("/v1/guests/db").await.ok();
@@ -135,7 +134,7 @@ async fn more_replicas_than_nodes_or_space_are_rejected() {
 
     // Only allocated bytes count, not the size of the volume.
     set_free(16 << 20);
-    world.post("/v1/guests", vm("replicas", 2)).await.ok();
+    world.create("guests", vm("replicas", 2)).await;
     assert_eq!(replication(&world).await["wanted"], 2);
 }
 
@@ -183,7 +182,7 @@ async fn a_recovery_without_force_reports_the_age_of_the_data_and_changes_nothin
 async fn a_migration_shows_its_disk_copy_and_then_the_samples_of_its_source() {
     for is_live in [true, false] {
         let world = world(&["a", "b"]).await;
-        world.post("/v1/guests", vm("start", is_live)).await.ok();
+        world.create("guests", vm("start", is_live)).await;
         if is_live {
             world.fake.report("db", ObservedState::Running);
         }

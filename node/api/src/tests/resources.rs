@@ -5,6 +5,10 @@ use serde_json::{Value, json};
 
 use super::World;
 
+fn pool(name: &str, kind: &str, path: &str) -> Value {
+    json!({"name": name, "kind": kind, "path": path})
+}
+
 #[tokio::test]
 async fn every_kind_of_resource_is_made_listed_shown_and_deleted() {
     let world = World::new();
@@ -73,8 +77,6 @@ async fn every_kind_of_resource_is_made_listed_shown_and_deleted() {
 #[tokio::test]
 async fn the_one_relative_path_of_a_pool_is_in_the_data_directories_of_nodes() {
     let world = World::new();
-    let pool =
-        |name: &str, kind: &str, path: &str| json!({"name": name, "kind": kind, "path": path});
     for (kind, path) in [
         ("shared", "guest-volumes"),
         ("local", "volumes"),
@@ -89,7 +91,7 @@ async fn the_one_relative_path_of_a_pool_is_in_the_data_directories_of_nodes() {
             .refused(400, 65);
     }
     let own = pool("own", "local", "guest-volumes");
-    let made = world.post("/v1/pools", own).await.ok();
+    let made = world.create("pools", own).await;
     assert_eq!(made["object"]["path"], "guest-volumes");
     let second = pool("second", "local", "guest-volumes");
     world.post("/v1/pools", second).await.refused(409, 61);
@@ -101,16 +103,16 @@ async fn the_one_relative_path_of_a_pool_is_in_the_data_directories_of_nodes() {
 async fn what_a_new_cluster_was_given_gives_way_to_what_a_user_calls_so_until_it_is_used() {
     let world = World::new();
     let given = json!({"name": "default", "kind": "local", "path": "guest-volumes"});
-    world.post("/v1/pools", given).await.ok();
+    world.create("pools", given).await;
     let given = json!({"name": "default", "bridge": "godwit0"});
-    world.post("/v1/networks", given.clone()).await.ok();
+    world.create("networks", given.clone()).await;
     let own = json!({"name": "default", "kind": "local", "path": "/p"});
-    let made = world.post("/v1/pools", own.clone()).await.ok();
+    let made = world.create("pools", own.clone()).await;
     assert_eq!(made["object"]["path"], "/p");
     world.post("/v1/pools", own).await.refused(409, 61);
     world.post("/v1/networks", given).await.refused(409, 61);
     let own = json!({"name": "default", "bridge": "br0"});
-    let made = world.post("/v1/networks", own.clone()).await.ok();
+    let made = world.create("networks", own.clone()).await;
     assert_eq!(made["object"]["bridge"], "br0");
     world.post("/v1/networks", own).await.refused(409, 61);
 }
@@ -119,7 +121,7 @@ async fn what_a_new_cluster_was_given_gives_way_to_what_a_user_calls_so_until_it
 async fn a_volume_is_there_until_its_image_is_removed() {
     let world = World::new();
     let volume = json!({"name": "root", "pool": "shared", "size_bytes": 1 << 20});
-    let made = world.post("/v1/volumes", volume).await.ok();
+    let made = world.create("volumes", volume).await;
     assert_eq!(made["object"]["deleting"], false);
     for _ in 0..2 {
         let deleted = world.delete("/v1/volumes/root").await.ok();
@@ -154,7 +156,7 @@ async fn rules_that_contradict_each_other_are_told_with_the_second() {
         .post("/v1/rules", rule("spread", "anti-affinity"))
         .await;
     assert_eq!(first.ok().get("warnings"), None);
-    let second = world.post("/v1/rules", rule("near", "affinity")).await.ok();
+    let second = world.create("rules", rule("near", "affinity")).await;
     let warnings = second["warnings"].to_string();
     assert!(
         warnings.contains("conflicts with rule spread"),
@@ -169,7 +171,7 @@ async fn what_is_used_is_not_deleted() {
     world.volumes(&["root"]).await;
     let guest =
         json!({"name": "web", "disks": [{"volume": "root"}], "networks": [{"network": "lan"}]});
-    world.post("/v1/guests", guest).await.ok();
+    world.create("guests", guest).await;
     for path in ["/v1/volumes/root", "/v1/pools/shared", "/v1/networks/lan"] {
         world.delete(path).await.refused(409, 66);
     }
@@ -180,57 +182,23 @@ async fn what_is_used_is_not_deleted() {
 #[tokio::test]
 async fn what_a_resource_cannot_be_is_refused_by_the_field() {
     let world = World::new();
+    let volume = |pool: &str, size: u64| json!({"name": "v", "pool": pool, "size_bytes": size});
+    let on_a = json!({"name": "v", "pool": "shared", "node": "a", "size_bytes": 512});
+    let long = json!({"name": "n", "bridge": "a-name-that-is-too-long"});
+    let rule = |guests: Value, scope: &str| json!({"name": "r", "guests": guests, "rule": {"affinity": {"scope": scope}}});
+    let mut weightless = rule(json!({"a": "b"}), "node");
+    weightless["strength"] = json!({"preferred": {"weight": 0}});
     for (path, request, part) in [
-        (
-            "pools",
-            json!({"name": "p", "kind": "local", "path": "p"}),
-            "path",
-        ),
-        (
-            "pools",
-            json!({"name": "P", "kind": "local", "path": "/p"}),
-            "name",
-        ),
-        (
-            "pools",
-            json!({"name": "p", "kind": "remote", "path": "/p"}),
-            "kind",
-        ),
-        (
-            "volumes",
-            json!({"name": "v", "pool": "shared", "size_bytes": 7}),
-            "size",
-        ),
-        (
-            "volumes",
-            json!({"name": "v", "pool": "shared", "node": "a", "size_bytes": 512}),
-            "node",
-        ),
-        (
-            "volumes",
-            json!({"name": "v", "pool": "local", "size_bytes": 512}),
-            "node",
-        ),
-        (
-            "networks",
-            json!({"name": "n", "bridge": "a-name-that-is-too-long"}),
-            "bridge",
-        ),
-        (
-            "rules",
-            json!({"name": "r", "guests": {}, "rule": {"affinity": {"scope": "node"}}}),
-            "guests",
-        ),
-        (
-            "rules",
-            json!({"name": "r", "guests": {"a": "b"}, "rule": {"affinity": {"scope": "moon"}}}),
-            "scope",
-        ),
-        (
-            "rules",
-            json!({"name": "r", "guests": {"a": "b"}, "rule": {"affinity": {"scope": "node"}}, "strength": {"preferred": {"weight": 0}}}),
-            "weight",
-        ),
+        ("pools", pool("p", "local", "p"), "path"),
+        ("pools", pool("P", "local", "/p"), "name"),
+        ("pools", pool("p", "remote", "/p"), "kind"),
+        ("volumes", volume("shared", 7), "size"),
+        ("volumes", on_a, "node"),
+        ("volumes", volume("local", 512), "node"),
+        ("networks", long, "bridge"),
+        ("rules", rule(json!({}), "node"), "guests"),
+        ("rules", rule(json!({"a": "b"}), "moon"), "scope"),
+        ("rules", weightless, "weight"),
     ] {
         let answer = world.post(&format!("/v1/{path}"), request).await;
         answer.refused(400, 65).says(part);

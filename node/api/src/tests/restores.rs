@@ -16,11 +16,10 @@ async fn restore(
 ) -> (VmDefinition, VmDefinition, String) {
     let world = World::with_teams().await;
     world
-        .post("/v1/networks", json!({"name": "wan", "bridge": "br9"}))
-        .await
-        .ok();
+        .create("networks", json!({"name": "wan", "bridge": "br9"}))
+        .await;
     let group = json!({"name": "red/inner", "guests": {"a": "b", "zone": "inner"}, "rules": []});
-    world.post("/v1/security-groups", group).await.ok();
+    world.create("security-groups", group).await;
     let before = {
         let mut backups = world.fake.backups.lock().unwrap();
         let stored = &mut backups.get_mut(&backup_id(1)).unwrap().1;
@@ -90,88 +89,63 @@ async fn a_restore_returns_every_setting() {
 
 #[tokio::test]
 async fn a_restore_names_what_it_cannot_return() {
-    for (path, value, warning, nics) in [
+    let with_nic = vec![
         (
-            "guest.labels",
-            json!({"publish-tcp-8080": "80"}),
+            json!({"guest.labels": {"publish-tcp-8080": "80"}}),
             "published port 8080:80",
-            1,
         ),
-        ("guest.labels", json!({"a": "b"}), "label a=b", 1),
+        (json!({"guest.labels": {"a": "b"}}), "label a=b"),
+        (json!({"guest.tuning.start_priority": 9}), "start priority"),
+        (json!({"guest.tuning.pinned": true}), "pinning"),
+        (json!({"guest.tuning.cpu_weight": 900}), "CPU weight"),
+        (json!({"guest.boot.kernel": "/boot/linux"}), "boots without"),
         (
-            "guest.labels",
-            json!({"a": "b", "zone": "inner"}),
-            "the NICs are not",
-            0,
-        ),
-        ("guest.tuning.start_priority", json!(9), "start priority", 1),
-        ("guest.tuning.pinned", json!(true), "pinning", 1),
-        ("guest.tuning.cpu_weight", json!(900), "CPU weight", 1),
-        (
-            "guest.boot.kernel",
-            json!("/boot/linux"),
-            "boots without",
-            1,
-        ),
-        (
-            "guest.networks.0.anti_spoofing",
-            json!(false),
+            json!({"guest.networks.0.anti_spoofing": false}),
             "anti-spoofing",
-            1,
         ),
         (
-            "guest.networks.0.network",
-            json!("wan"),
-            "net0 on network wan",
-            0,
-        ),
-        (
-            "guest.networks.0.mac",
-            json!("52:54:00:00:00:00"),
+            json!({"guest.networks.0.mac": "52:54:00:00:00:00"}),
             "MAC address",
-            1,
         ),
+        (json!({"guest.disks.0.volume": "red/old"}), "volume red/old"),
         (
-            "guest.disks.0.volume",
-            json!("red/old"),
-            "volume red/old",
-            1,
-        ),
-        (
-            "guest.node_selector",
-            json!({"disk": "none"}),
+            json!({"guest.node_selector": {"disk": "none"}}),
             "no node can run",
-            1,
         ),
         (
-            "security_groups.gone",
-            json!(["tcp:1\n"]),
+            json!({"security_groups.gone": ["tcp:1\n"]}),
             "group gone no longer",
-            1,
         ),
-        ("security_groups.ssh", json!([]), "ssh has other rules", 1),
+        (json!({"security_groups.ssh": []}), "ssh has other rules"),
         (
-            "placement_rules",
-            json!(["hidden-rule"]),
+            json!({"placement_rules": ["hidden-rule"]}),
             "a placement rule",
-            1,
         ),
         (
-            "cpu_baseline",
-            json!({"vendor": "other", "features": ["rare"]}),
+            json!({"cpu_baseline": {"vendor": "other", "features": ["rare"]}}),
             "loses rare",
-            1,
         ),
-        ("had_pending_change", json!(true), "pending", 1),
-        ("disks.0.damage", json!([0, 4096]), "damaged", 1),
-    ] {
-        let (_, after, notes) = restore(&json!({path: value}), json!({}), true).await;
-        assert!(
-            notes.contains(warning) && !notes.contains("hidden"),
-            "{path}: {notes}"
-        );
-        assert_eq!(after.guest.networks.len(), nics, "{path}");
-        assert_eq!(after.guest.hardware.uuid.as_deref(), Some(UUID));
+        (json!({"had_pending_change": true}), "pending"),
+        (json!({"disks.0.damage": [0, 4096]}), "damaged"),
+    ];
+    let without_nic = vec![
+        (
+            json!({"guest.labels": {"a": "b", "zone": "inner"}}),
+            "the NICs are not",
+        ),
+        (
+            json!({"guest.networks.0.network": "wan"}),
+            "net0 on network wan",
+        ),
+    ];
+    for (nics, cases) in [(1, with_nic), (0, without_nic)] {
+        for (changes, warning) in cases {
+            let (_, after, notes) = restore(&changes, json!({}), true).await;
+            assert!(notes.contains(warning), "{changes}: {notes}");
+            assert!(!notes.contains("hidden"), "{changes}: {notes}");
+            assert_eq!(after.guest.networks.len(), nics, "{changes}");
+            assert_eq!(after.guest.hardware.uuid.as_deref(), Some(UUID));
+        }
     }
 }
 

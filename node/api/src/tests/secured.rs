@@ -196,7 +196,7 @@ async fn the_certificate_of_an_identity_has_rights_only_while_it_is_registered()
         "name": "ann", "credential": "certificate", "roles": [{"role": "viewer"}],
         "certificate_sha256": data_encoding::HEXLOWER.encode(&own.fingerprint()),
     });
-    server.world.post("/v1/identities", identity).await.ok();
+    server.world.create("identities", identity).await;
     assert_eq!(server.status(&config, "/v1/guests", "").await, 200);
     assert_eq!(server.status(&config, "/v1/audit", "").await, 403);
     assert_eq!(server.status(&other, "/v1/guests", "").await, 401);
@@ -211,7 +211,7 @@ async fn a_client_certificate_has_all_rights_until_an_identity_takes_over_its_na
     assert_eq!(server.status(&config, "/v1/audit", "").await, 200);
     let identity =
         json!({"name": "eve", "credential": "client-name", "roles": [{"role": "viewer"}]});
-    server.world.post("/v1/identities", identity).await.ok();
+    server.world.create("identities", identity).await;
     assert_eq!(server.status(&config, "/v1/guests", "").await, 200);
     assert_eq!(server.status(&config, "/v1/audit", "").await, 403);
     server.world.revoke("eve").await;
@@ -306,7 +306,7 @@ async fn strangers_that_keep_coming_keep_no_client_out_and_end_no_watch() {
         assert!(answer.unwrap().contains("200 OK"));
     }
     let pool = json!({"name": "p", "kind": "shared", "path": "/p"});
-    server.world.post("/v1/pools", pool).await.ok();
+    server.world.create("pools", pool).await;
     let mut seen = String::new();
     while !seen.contains("pool") {
         let read = timeout(PATIENCE, watcher.read(&mut chunk)).await.unwrap();

@@ -203,7 +203,7 @@ async fn a_watch_ends_when_the_server_stops_and_the_socket_goes() {
 async fn a_console_is_connected_by_an_upgrade() {
     let server = Server::start();
     let world = &server.world;
-    world.post("/v1/guests", json!({"name": "web"})).await.ok();
+    world.create("guests", json!({"name": "web"})).await;
     world.fake.report("web", ObservedState::Running);
     let plain = request("GET", "/v1/guests/web/console", "Connection: close\r\n");
     let plain = server.exchange(&plain).await;
@@ -289,7 +289,7 @@ async fn a_head_that_does_not_come_and_a_connection_that_lies_idle_are_let_go() 
 async fn streams_leave_room_for_short_requests_and_end_when_the_server_stops() {
     let server = Server::start();
     let world = &server.world;
-    world.post("/v1/guests", json!({"name": "web"})).await.ok();
+    world.create("guests", json!({"name": "web"})).await;
     world.fake.report("web", ObservedState::Running);
     let upgrade = "Connection: Upgrade, close\r\nUpgrade: godwit-console\r\n";
     let mut consoles = Vec::new();

@@ -22,7 +22,7 @@ impl World {
     async fn with_vm(level: FeatureLevel, start: bool) -> Self {
         let world = Self::at_level(level);
         let vm = json!({"name": "db", "start": start});
-        world.post("/v1/guests", vm).await.ok();
+        world.create("guests", vm).await;
         if start {
             world.fake.report("db", ObservedState::Running);
         }
@@ -270,7 +270,7 @@ async fn uefi_variables_never_become_a_disk_of_the_guest() {
     world.volumes(&["v"]).await;
     let disks = json!([{"volume": "v", "id": "uefi-variables"}]);
     let vm = json!({"name": "db", "firmware": "auto", "disks": disks, "start": false});
-    world.post("/v1/guests", vm).await.ok();
+    world.create("guests", vm).await;
     let bios = json!({"firmware": "bios"});
     let answer = world.configure(bios.clone()).await;
     answer.has_code(RequestInvalid).says("vm disk remove");

@@ -36,7 +36,7 @@ async fn slots(world: &World) -> Value {
 async fn ejecting_a_cdrom_keeps_the_other_slots_if_the_feature_level_allows_it() {
     for (level, nic) in [(FeatureLevel::COMMITTED, 3), (FeatureLevel::INITIAL, 2)] {
         let world = world(level).await;
-        world.post("/v1/guests", request()).await.ok();
+        world.create("guests", request()).await;
         assert_eq!(slots(&world).await, json!([1, 2, null, 3]));
         let eject = "/v1/guests/web/eject";
         world.post_empty(eject).await.ok();
@@ -61,7 +61,7 @@ async fn a_new_vm_gets_the_requested_slots_or_is_rejected() {
         let rejected = world.post("/v1/guests", bad).await.refused(400, 65);
         rejected.says(problem);
     }
-    world.post("/v1/guests", good).await.ok();
+    world.create("guests", good).await;
     assert_eq!(slots(&world).await, json!([2, 30, null, 1]));
 }
 
@@ -77,7 +77,7 @@ async fn queues_follow_the_vcpus_from_feature_level_3_unless_they_are_set() {
         let queues = async || world.get("/v1/guests/web").await.ok()["queues"].as_u64();
         let resize = |body| world.set("web", "size", body);
         let new = json!({"name": "web", "start": false, "vcpus": 2, "queues": requested});
-        world.post("/v1/guests", new).await.ok();
+        world.create("guests", new).await;
         assert_eq!(queues().await, created);
         resize(json!({"vcpus": 12})).await.ok();
         assert_eq!(queues().await, resized);

@@ -25,7 +25,7 @@ async fn standby(world: &World) -> Value {
 #[tokio::test]
 async fn the_vm_and_the_metrics_follow_a_standby_to_its_takeover() {
     let world = World::current();
-    world.post("/v1/guests", new_vm()).await.ok();
+    world.create("guests", new_vm()).await;
     world.fake.report("db", ObservedState::Running);
     let guest = world.fake.state().guest_named("db").unwrap().clone();
     for (node, change, state, takeovers) in [
@@ -85,7 +85,7 @@ async fn the_vm_and_the_metrics_follow_a_standby_to_its_takeover() {
 #[tokio::test]
 async fn a_standby_stays_until_it_or_failover_is_turned_off() {
     let world = World::current();
-    world.post("/v1/guests", json!({"name": "db"})).await.ok();
+    world.create("guests", json!({"name": "db"})).await;
     for (path, request, is_on) in [
         (
             POLICY,
@@ -125,7 +125,7 @@ async fn a_rejected_standby_changes_nothing() {
     let world = World::current();
     world.volumes(&["v", "w"]).await;
     let vm = json!({"name": "db", "disks": [{"volume": "v"}]});
-    world.post("/v1/guests", vm).await.ok();
+    world.create("guests", vm).await;
     let before = world.get("/v1/guests").await.ok()["items"].take();
     for (failover, reason) in [
         (json!("never"), "requires failover"),
@@ -148,7 +148,7 @@ async fn a_rejected_standby_changes_nothing() {
 async fn a_member_who_enables_a_standby_learns_which_connections_are_lost() {
     let world = World::with_teams().await.member("operator").await;
     let vm = json!({"name": "red/new", "start": false, "networks": [{"network": "nat"}], "failover": {"restart": {}}});
-    let made = world.post("/v1/guests", vm).await.ok();
+    let made = world.create("guests", vm).await;
     let path = format!("/v1/guests/{}/policy", made["id"].as_str().unwrap());
     for is_on in [true, false] {
         let changed = world.put(&path, json!({"standby": is_on})).await.ok();

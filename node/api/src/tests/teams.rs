@@ -23,12 +23,12 @@ impl World {
     pub(super) async fn with_teams() -> Self {
         let world = Self::current();
         for name in ["red", "blue"] {
-            world.post("/v1/projects", json!({"name": name})).await.ok();
+            world.create("projects", json!({"name": name})).await;
         }
         let nat = json!({"name": "nat", "bridge": "godwit0"});
-        world.post("/v1/networks", nat).await.ok();
+        world.create("networks", nat).await;
         let rule = json!({"name": "hidden-rule", "guests": {"a": "b"}, "rule": {"affinity": {"scope": "node"}}});
-        world.post("/v1/rules", rule).await.ok();
+        world.create("rules", rule).await;
         let target = BackupCommand::PutTarget {
             id: TargetId::from_bytes([1; 16]),
             name: "offsite".into(),
@@ -54,10 +54,10 @@ impl World {
         let [web, db, root, data, base, spare] =
             ["web", "db", "root", "data", "base", "spare"].map(|name| format!("{prefix}{name}"));
         self.volumes(&[&root, &data]).await;
-        self.post("/v1/guests", json!({"name": web})).await.ok();
+        self.create("guests", json!({"name": web})).await;
         self.fake.report(&web, ObservedState::Running);
         let stopped = json!({"name": db, "start": false, "disks": [{"volume": root}], "networks": [{"network": "nat"}]});
-        self.post("/v1/guests", stopped).await.ok();
+        self.create("guests", stopped).await;
         let snapshots = format!("/v1/guests/{}/snapshots", db.replace('/', "%2F"));
         let job = self.post(&snapshots, json!({"name": "s"})).await.ok();
         self.run_job(job["id"].as_str().unwrap().parse().unwrap());
@@ -73,7 +73,7 @@ impl World {
         };
         self.fake.apply(Command::Image(image)).unwrap();
         let group = json!({"name": format!("{prefix}ssh"), "rules": ["tcp:22,from=nodes"]});
-        self.post("/v1/security-groups", group).await.ok();
+        self.create("security-groups", group).await;
         let role = json!([{"role": "viewer", "project": project_name::project(&spare)}]);
         self.token(&spare, role).await;
         let state = self.fake.state();
@@ -110,7 +110,7 @@ impl World {
     /// Creates an identity, and returns its token.
     pub(super) async fn token(&self, name: &str, roles: Value) -> String {
         let identity = json!({"name": name, "credential": "token", "roles": roles});
-        let created = self.post("/v1/identities", identity).await.ok();
+        let created = self.create("identities", identity).await;
         created["object"]["token"].as_str().unwrap().into()
     }
 

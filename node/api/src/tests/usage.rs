@@ -15,10 +15,10 @@ async fn usage_of_all_nodes_and_guests_is_one_document_without_those_that_do_not
     let mut ids = Vec::new();
     for (name, node) in [("here", "a"), ("there", "b")] {
         let guest = json!({"name": name, "node": node});
-        ids.push(world.post("/v1/guests", guest).await.ok()["id"].clone());
+        ids.push(world.create("guests", guest).await["id"].clone());
     }
     let off = json!({"name": "off", "start": false});
-    world.post("/v1/guests", off).await.ok();
+    world.create("guests", off).await;
     let one = world.get("/v1/guests/here").await.ok();
     let node = world.get("/v1/nodes/a").await.ok();
     let usage = world.get("/v1/usage").await.ok();

@@ -88,7 +88,7 @@ impl World {
 
 async fn pool(world: &World, name: &str) -> u64 {
     let pool = json!({"name": name, "kind": "shared", "path": format!("/{name}")});
-    let made = world.post("/v1/pools", pool).await.ok();
+    let made = world.create("pools", pool).await;
     made["revision"].as_u64().unwrap()
 }
 
@@ -152,9 +152,9 @@ async fn changes_are_told_in_their_place_among_events() {
     let world = World::new();
     let from = world.fake.state().revision().get();
     let volume = json!({"name": "v", "pool": "shared", "size_bytes": 512});
-    world.post("/v1/volumes", volume).await.ok();
+    world.create("volumes", volume).await;
     let vm = json!({"name": "g", "start": false, "disks": [{"volume": "v"}]});
-    world.post("/v1/guests", vm).await.ok();
+    world.create("guests", vm).await;
     world.delete("/v1/guests/g").await.ok();
     let mut watching = Watching::begin(&world, &format!("&from={from}&changes=true")).await;
     let mut told = Vec::new();

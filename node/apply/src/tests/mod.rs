@@ -216,10 +216,8 @@ fn an_export_creates_the_same_vm_elsewhere() {
     else {
         panic!("{steps:?}");
     };
-    assert_eq!(
-        (volume.node.as_deref(), vm.node.as_deref()),
-        (Some("a"), Some("a"))
-    );
+    assert_eq!(volume.node.as_deref(), Some("a"));
+    assert_eq!(vm.node.as_deref(), Some("a"));
     assert_eq!(
         (&vm.labels, vm.vcpus, vm.failover),
         (&web().labels, 2, web().failover)
