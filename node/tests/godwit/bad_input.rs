@@ -2,28 +2,26 @@
 
 use std::fs;
 use std::path::Path;
+use std::process::Command;
 
 use crate::reach::shell_succeeds;
-use crate::support::{Ended, NOTICE, Running, godwit, names, say_skipped, words};
+use crate::support::{
+    Ended, GODWIT, NOTICE, Running, assert_contains, assert_contains_all, assert_starts, godwit,
+    names, ran, say_skipped, words,
+};
 
 fn refused(ended: &Ended, code: i32, what: &[&str]) {
     assert_eq!(ended.code, Some(code), "{ended:?}");
     assert!(ended.stdout.is_empty(), "{ended:?}");
     assert!(ended.stderr.starts_with("error: "), "{}", ended.stderr);
     assert_eq!(ended.stderr.lines().count(), 1, "{}", ended.stderr);
-    for text in what {
-        assert!(
-            ended.stderr.contains(text),
-            "{text:?} is not in {}",
-            ended.stderr
-        );
-    }
+    assert_contains_all(&ended.stderr, what);
 }
 
 #[test]
 fn a_guest_that_cannot_be_is_refused_with_its_code_and_leaves_nothing() {
     let dir = tempfile::tempdir().unwrap();
-    let elf = fs::read(crate::support::GODWIT).unwrap();
+    let elf = fs::read(GODWIT).unwrap();
     fs::write(dir.path().join("text"), "not a kernel").unwrap();
     fs::write(dir.path().join("empty"), "").unwrap();
     fs::write(dir.path().join("short"), &elf[..40]).unwrap();
@@ -174,40 +172,30 @@ fn a_tap_of_another_guest_is_refused() {
         (run); code=$?
         kill $first; wait $first
         exit $code"#;
-    let ended = std::process::Command::new("unshare")
-        .args(["-n", "bash", "-c", script, crate::support::GODWIT])
-        .output()
-        .unwrap();
-    let stderr = String::from_utf8_lossy(&ended.stderr);
-    let mut lines = stderr.lines().filter(|line| !line.starts_with(NOTICE));
+    let ended = ran(Command::new("unshare").args(["-n", "bash", "-c", script, GODWIT]));
+    let mut lines = ended
+        .stderr
+        .lines()
+        .filter(|line| !line.starts_with(NOTICE));
     let stderr = lines.next().unwrap();
-    assert_eq!(ended.status.code(), Some(14), "{stderr}");
-    assert!(stderr.starts_with("error: "), "{stderr}");
-    assert!(stderr.contains("gwtap0"), "{stderr}");
+    assert_eq!(ended.code, 14, "{stderr}");
+    assert_starts(stderr, "error: ");
+    assert_contains(stderr, "gwtap0");
 }
 
 #[test]
 fn a_host_whose_name_is_no_nodes_is_told_to_name_the_node() {
     let script = r#"echo "(none)" >/proc/sys/kernel/hostname && exec "$0" "$@""#;
     let dir = tempfile::tempdir().unwrap();
-    let probe = std::process::Command::new("unshare")
-        .args(["-u", "sh", "-c", script, "true"])
-        .output();
-    if !probe.is_ok_and(|probe| probe.status.success()) {
+    if !shell_succeeds(&format!("unshare -u sh -c '{script}' true")) {
         return say_skipped("no permission to set the hostname in a UTS namespace");
     }
-    let ended = std::process::Command::new("unshare")
-        .args(["-u", "sh", "-c", script, crate::support::GODWIT])
-        .args(["cluster", "init", "--listen", "127.0.0.1:0", "--data-dir"])
-        .arg(dir.path().join("node"))
-        .output()
-        .unwrap();
-    let stderr = String::from_utf8_lossy(&ended.stderr);
-    assert_eq!(ended.status.code(), Some(2), "{stderr}");
-    assert!(
-        stderr.contains("\"(none)\"") && stderr.contains("--name"),
-        "{stderr}"
-    );
+    let ended = ran(Command::new("unshare")
+        .args(["-u", "sh", "-c", script, GODWIT])
+        .args(words("cluster init --listen 127.0.0.1:0 --data-dir"))
+        .arg(dir.path().join("node")));
+    ended.assert_ended(2, "\"(none)\"");
+    ended.assert_ended(2, "--name");
 }
 
 /// A snapshot of the built-in guest, in `dir/snap/0001`.

@@ -3,15 +3,14 @@
 use godwit_testkit::{Load, claim};
 
 use crate::moving::receive;
-use crate::support::godwit;
+use crate::support::{godwit, temp_dir};
 
 const SMALL: &str = "--memory 64M --dirty 8M --rate 1000";
 
 #[test]
 fn test_guests_are_moved_as_often_as_asked_and_measured() {
     claim(Load::VM);
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
+    let dir = &*temp_dir();
     let (target, to, token) = receive(dir, "token", "--bench --patience 5");
     let bench = |more: &str| {
         let bench = format!("bench migrate --to {to} --token {token} {SMALL} {more}");
@@ -48,8 +47,7 @@ fn test_guests_are_moved_as_often_as_asked_and_measured() {
 
 #[test]
 fn a_measurement_that_cannot_be_made_says_why() {
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
+    let dir = &*temp_dir();
     let (target, to, token) = receive(dir, "token", "--bench");
     let words = format!("bench migrate --to {to} --token {token}");
     for (more, code) in [

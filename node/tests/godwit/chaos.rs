@@ -5,8 +5,6 @@ use std::os::unix::fs::{FileExt, chown};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::thread::{self};
 use std::time::Duration;
 
 use godwit_chaos::scenario::Scenario;
@@ -17,7 +15,10 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::demo::{Left, processes_in};
-use crate::support::{Ended, GODWIT, Running, cli, godwit, names, say_skipped, succeed, words};
+use crate::support::{
+    Ended, GODWIT, Running, assert_contains, cli, godwit, in_lanes, names, open_for_writing, ran,
+    say_skipped, succeed, words,
+};
 
 const SCENARIOS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../chaos-tests/scenarios");
 /// Longer than a run waits for one step, so that it can say which one failed.
@@ -50,6 +51,11 @@ fn is_clean(dir: &Path) -> bool {
     names(&labs).is_empty() && processes_in(&labs).is_empty()
 }
 
+/// With root, the nodes' directories are mounted only in the run's namespace.
+fn seen_by(run: &Running, lab: &Path) -> PathBuf {
+    format!("/proc/{}/root{}", run.pid(), lab.display()).into()
+}
+
 fn only_lab(dir: &Path) -> PathBuf {
     let labs = dir.join("labs");
     labs.join(&names(&labs)[0])
@@ -61,23 +67,14 @@ fn slow_every_scenario_passes_and_leaves_nothing_behind() {
     claim(Load::TWO_CORES);
     let mut files = names(Path::new(SCENARIOS));
     files.retain(|name| name != "long");
-    let next = AtomicUsize::new(0);
     // Several at a time: most of a scenario is waiting for leases to expire.
-    thread::scope(|scope| {
-        for _ in 0..3 {
-            scope.spawn(|| {
-                while let Some(file) = files.get(next.fetch_add(1, Ordering::Relaxed)) {
-                    check_scenario(file);
-                }
-            });
-        }
-    });
+    in_lanes(3, &files, |(), file| check_scenario(file));
 }
 
 fn check_scenario(file: &str) {
     let dir = tempfile::tempdir().unwrap();
     let _left = Left(dir.path());
-    let run = start(dir.path(), &format!("replay {SCENARIOS}/{file}"));
+    let run = start(dir.path(), &format!("replay '{SCENARIOS}/{file}'"));
     let ended = run.end_within(WHOLE_RUN);
     assert_eq!(ended.code, Some(0), "{file}: {}", ended.stderr);
     if ended.stderr.contains("skipped: ") {
@@ -135,12 +132,10 @@ fn a_disk_that_goes_back_in_time_fails_the_run_with_reports_and_a_scenario() {
     let run = replay(dir.path(), scenario, reports);
     run.until_said("stop web");
     let lab = only_lab(dir.path());
-    // With root, the nodes' directories are mounted only in the run's namespace.
-    let socket = format!("/proc/{}/root{}/a/api.sock", run.pid(), lab.display());
-    let api = godwit_lab::api(Path::new(&socket));
+    let api = godwit_lab::api(&seen_by(&run, &lab).join("a/api.sock"));
     let volumes = api.list::<Volume>().stale(true).wait().unwrap();
     let volume = lab.join("shared-pool").join(&volumes.items[0].id);
-    let volume = fs::File::options().write(true).open(volume).unwrap();
+    let volume = open_for_writing(&volume);
     volume.write_all_at(&vec![0; 1 << 20], 0).unwrap();
     until("the VM starts", || {
         api.start_guest("web", &StartGuest::default())
@@ -170,17 +165,10 @@ fn a_replica_that_differs_by_one_byte_fails_the_run() {
     let run = replay(dir.path(), scenario, "");
     run.until_said("compare replicas");
     let lab = only_lab(dir.path());
-    let pool = PathBuf::from(format!(
-        "/proc/{}/root{}/b/guest-volumes",
-        run.pid(),
-        lab.display()
-    ));
+    let pool = seen_by(&run, &lab).join("b/guest-volumes");
     let files = names(&pool);
     let volume = files.iter().find_map(|name| name.strip_suffix(".replica"));
-    let replica = fs::File::options()
-        .write(true)
-        .open(pool.join(volume.unwrap()))
-        .unwrap();
+    let replica = open_for_writing(&pool.join(volume.unwrap()));
     // Repeated, because a resync on a busy machine would repair it.
     until("the difference is found", || {
         replica.write_all_at(&[1], 5000).unwrap();
@@ -267,14 +255,8 @@ fn bad_input_is_rejected_before_anything_starts() {
 fn an_rbd_scenario_without_ceph_says_what_to_install() {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("test.chaos"), "create db disk=rbd").unwrap();
-    let output = cli("chaos replay test.chaos --dir labs")
-        .current_dir(&dir)
-        .env("PATH", dir.path())
-        .output()
-        .unwrap();
-    let stderr = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(13), "{stderr}");
-    assert!(stderr.contains("ceph-mon, ceph-osd"), "{stderr}");
+    let mut replay = cli("chaos replay test.chaos --dir labs");
+    ran(replay.current_dir(&dir).env("PATH", dir.path())).assert_ended(13, "ceph-mon, ceph-osd");
     assert!(!dir.path().join("labs").exists());
 }
 
@@ -292,45 +274,37 @@ fn an_existing_cluster_is_tested_only_when_allowed_and_is_left_as_it_was() {
     let socket = lab.socket(0);
     let ask = |line: &str| {
         let args = format!("{line} -o json --socket {}", socket.display());
-        let ended = Running::start(dir.path(), &args).end_within(WHOLE_RUN);
-        (ended.code, ended)
+        Running::start(dir.path(), &args).end_within(WHOLE_RUN)
+    };
+    let fails = |line: &str, code, reason| {
+        let ended = ask(line);
+        assert_eq!(ended.code, Some(code), "{ended:?}");
+        assert_contains(&ended.stderr, reason);
     };
     let chaos = "chaos run --cluster --seed 1 --duration 1s --canaries 1 --vm web";
-    let (code, off) = ask(chaos);
-    assert!(
-        code == Some(24) && off.stderr.contains("chaos=allow"),
-        "{off:?}"
-    );
+    fails(chaos, 24, "chaos=allow");
     for line in [
         "node set a --label chaos=allow",
         "node set b --label chaos=allow",
         "vm create web --memory 32M --node a",
     ] {
-        let (code, ended) = ask(line);
-        assert_eq!(code, Some(0), "{line}: {ended:?}");
+        ask(line).assert_success();
     }
     until("web runs", || {
         list::<Guest>(&lab)[0].state == GuestState::Running
     });
-    let plan = report(&ask(&format!("{chaos} --dry-run")).1);
+    let plan = report(&ask(&format!("{chaos} --dry-run")));
     assert!(plan["steps"].to_string().contains("migrate web"), "{plan}");
-    let (code, sick) = ask(&format!("{chaos} --probe false"));
-    assert!(
-        code == Some(2) && sick.stderr.contains("before any fault"),
-        "{sick:?}"
-    );
+    fails(&format!("{chaos} --probe false"), 2, "before any fault");
     assert!(list::<Migration>(&lab).is_empty() && list::<Volume>(&lab).is_empty());
 
-    assert_eq!(ask(&format!("{chaos} --node b")).0, Some(2));
-    let (code, unsafe_outage) = ask("chaos run --cluster --outages 1 --reboot false-{node}");
-    assert!(
-        code == Some(24) && unsafe_outage.stderr.contains("quorum"),
-        "{unsafe_outage:?}"
-    );
+    assert_eq!(ask(&format!("{chaos} --node b")).code, Some(2));
+    let unsafe_outage = "chaos run --cluster --outages 1 --reboot false-{node}";
+    fails(unsafe_outage, 24, "quorum");
 
     let freeze = if may_trace() { " --node a" } else { "" };
-    let (code, ended) = ask(&format!("{chaos} --probe true{freeze}"));
-    assert_eq!(code, Some(0), "{}", ended.stderr);
+    let ended = ask(&format!("{chaos} --probe true{freeze}"));
+    ended.assert_success();
     assert_eq!(report(&ended)["faults"]["freeze-daemon"] == 1, may_trace());
     assert!(!list::<Migration>(&lab).is_empty() && list::<Volume>(&lab).is_empty());
     let vms = list::<Guest>(&lab);
@@ -345,12 +319,8 @@ fn an_existing_cluster_is_tested_only_when_allowed_and_is_left_as_it_was() {
     } else {
         "a"
     };
-    assert_eq!(ask(&format!("node cordon {other}")).0, Some(0));
-    let (code, untested) = ask(chaos);
-    assert!(
-        code == Some(24) && untested.stderr.contains("was not tested"),
-        "{untested:?}"
-    );
+    ask(&format!("node cordon {other}")).assert_success();
+    fails(chaos, 24, "was not tested");
 }
 
 #[test]

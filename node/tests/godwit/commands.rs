@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::io::{Read, Write};
 use std::path::PathBuf;
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -17,7 +17,9 @@ use tempfile::TempDir;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 
-use crate::support::{Running, assert_contains, cli, items, until_exit};
+use crate::support::{
+    Ran, Running, assert_contains, assert_contains_all, assert_starts, cli, items, ran, until_exit,
+};
 use crate::terminal::{read_until, terminal};
 use fake::Fake;
 
@@ -89,7 +91,7 @@ impl Daemon {
     }
 
     fn run(&self, args: &str) -> Ran {
-        Ran::of(self.command(args).output().unwrap())
+        ran(&mut self.command(args))
     }
 
     /// Runs a command that succeeds; answers what it wrote.
@@ -114,6 +116,12 @@ impl Daemon {
         command.spawn().unwrap()
     }
 
+    /// Runs a command that succeeds, and checks that its output has `part`.
+    #[track_caller]
+    fn shows(&self, args: &str, part: &str) {
+        assert_contains(&self.ok(args), part);
+    }
+
     /// Runs a command that fails with `code`, in one line; answers the line.
     #[track_caller]
     fn fails(&self, code: i32, args: &str) -> String {
@@ -128,22 +136,6 @@ impl Daemon {
 impl Drop for Daemon {
     fn drop(&mut self) {
         let _ = self.stop.send(true);
-    }
-}
-
-struct Ran {
-    code: i32,
-    stdout: String,
-    stderr: String,
-}
-
-impl Ran {
-    fn of(output: Output) -> Self {
-        Self {
-            code: output.status.code().unwrap(),
-            stdout: String::from_utf8(output.stdout).unwrap(),
-            stderr: String::from_utf8(output.stderr).unwrap(),
-        }
     }
 }
 
@@ -200,14 +192,8 @@ fn a_guest_is_made_shown_stopped_started_and_deleted_by_commands() {
     assert_eq!(made.trim(), "VM web is running on node a");
     let table = daemon.ok("vm list");
     let lines: Vec<&str> = table.lines().collect();
-    assert!(
-        lines[0].starts_with("NAME  STATE    NODE  VCPUS  MEMORY"),
-        "{table}"
-    );
-    assert!(
-        lines[1].starts_with("web   running  a     2      1 GiB"),
-        "{table}"
-    );
+    assert_starts(lines[0], "NAME  STATE    NODE  VCPUS  MEMORY");
+    assert_starts(lines[1], "web   running  a     2      1 GiB");
     assert_eq!(daemon.ok("vm list --label tier=db").lines().count(), 1);
     assert_eq!(daemon.ok("vm list --node a").lines().count(), 2);
     let shown = daemon.ok("vm show web");
@@ -268,21 +254,14 @@ fn a_guest_that_cannot_be_started_fails_its_command() {
 fn placement_is_explained_by_commands() {
     let daemon = Daemon::start();
     daemon.ok("node cordon b --reason fan");
-    let nodes = daemon.ok("node list");
-    assert!(nodes.contains("cordoned (fan)"), "{nodes}");
+    daemon.shows("node list", "cordoned (fan)");
     let explained = daemon.ok("vm create web --dry-run --node-selector zone=a");
-    assert!(
-        explained.starts_with("VM web would be placed on node a\n"),
-        "{explained}"
-    );
+    assert_starts(&explained, "VM web would be placed on node a\n");
     assert!(explained.contains("it is cordoned (fan)"), "{explained}");
     assert!(items(&daemon.json("vm list")).is_empty());
     daemon.ok("vm create web");
     let explained = daemon.ok("vm explain web");
-    assert!(
-        explained.starts_with("VM web cannot be placed\n"),
-        "{explained}"
-    );
+    assert_starts(&explained, "VM web cannot be placed\n");
     assert_contains(&explained, "suggestion: uncordon node b");
     daemon.ok("node uncordon b");
     daemon.ok("node set b --label rack=7 --label ssd=yes");
@@ -297,17 +276,13 @@ fn placement_is_explained_by_commands() {
     let uses = "load average 2.50, 5 GiB of memory available\n";
     assert!(shown.contains(uses), "{shown}");
     let explained = daemon.ok("vm explain web");
-    assert!(
-        explained.starts_with("VM web would be placed on node b\n"),
-        "{explained}"
-    );
+    assert_starts(&explained, "VM web would be placed on node b\n");
 }
 
 #[test]
 fn settings_of_the_cluster_are_shown_and_changed_by_commands() {
     let daemon = Daemon::start();
-    let shown = daemon.ok("cluster settings");
-    assert!(shown.contains("memory-overcommit        1\n"), "{shown}");
+    daemon.shows("cluster settings", "memory-overcommit        1\n");
     let placement = "--strategy pack --memory-overcommit 1.5 --raise-cpu-baseline";
     let others = "--migrations-per-cluster 7 --leases fast";
     let changed = daemon.ok(&format!("cluster settings {placement} {others}"));
@@ -334,8 +309,7 @@ fn a_node_is_emptied_and_removed_by_commands() {
     daemon.ok("vm create web --node a");
     let begun = daemon.ok("node drain a --no-wait");
     assert_eq!(begun.trim(), "node a is being drained");
-    let shown = daemon.ok("node show a");
-    assert!(shown.contains("placement    draining"), "{shown}");
+    daemon.shows("node show a", "placement    draining");
     let refused = daemon.fails(66, "node remove a");
     assert!(refused.contains("VM web"), "{refused}");
     let done = daemon.ok("node drain b");
@@ -357,8 +331,7 @@ fn a_guest_is_migrated_by_a_command_that_waits_and_leaves_a_receipt() {
     ] {
         assert!(moved.contains(part), "{part}: {moved}");
     }
-    let table = daemon.ok("migration list");
-    assert!(table.contains("web-2  web  a     b   completed"), "{table}");
+    daemon.shows("migration list", "web-2  web  a     b   completed");
     let receipt = daemon.json("migration receipt web-2");
     assert_eq!(receipt["rounds_total"], 3);
     let back = daemon.json("vm migrate web --to a");
@@ -367,12 +340,10 @@ fn a_guest_is_migrated_by_a_command_that_waits_and_leaves_a_receipt() {
     daemon.hold.store(true, Ordering::SeqCst);
     let begun = daemon.ok("vm migrate web --no-wait");
     assert_contains(&begun, "migrating VM web from node a to node b");
-    let cancelled = daemon.ok("migration cancel web-4");
-    assert!(cancelled.contains("web-4"), "{cancelled}");
+    daemon.shows("migration cancel web-4", "web-4");
     let failed = daemon.fails(43, "migration watch web-4");
     assert_contains(&failed, "VM web was not migrated: somebody cancelled it");
-    let forecast = daemon.ok("vm forecast web");
-    assert!(forecast.contains("converges      yes"), "{forecast}");
+    daemon.shows("vm forecast web", "converges      yes");
     daemon.fails(60, "migration receipt web-9");
 }
 
@@ -393,12 +364,10 @@ fn resources_and_rules_are_made_listed_and_deleted_by_commands() {
     assert!(rules.contains("app=db  apart, node  required"), "{rules}");
     assert_contains(&rules, "app=db  on zone=a    preferred=7");
     daemon.ok("vm create db --no-start --disk root,readonly --net dmz --label app=db");
-    let volumes = daemon.ok("volume list");
-    assert!(volumes.contains("root  fast  -     1 GiB  db"), "{volumes}");
+    daemon.shows("volume list", "root  fast  -     1 GiB  db");
     daemon.fails(66, "volume delete root");
     daemon.ok("vm delete db");
-    let kept = daemon.ok("volume delete root --keep-image");
-    assert!(kept.contains("kept its image file"), "{kept}");
+    daemon.shows("volume delete root --keep-image", "kept its image file");
     for (kind, name) in [("network", "dmz"), ("pool", "fast"), ("rule", "near")] {
         daemon.ok(&format!("{kind} delete {name}"));
         daemon.fails(60, &format!("{kind} delete {name}"));
@@ -414,11 +383,7 @@ fn what_may_not_work_is_told_by_the_command_that_asks_for_it() {
     assert_eq!(make("one").stderr, "");
     let second = make("two");
     assert_eq!(second.code, 0, "{}", second.stderr);
-    assert!(
-        second.stderr.starts_with("godwit: warning: "),
-        "{}",
-        second.stderr
-    );
+    assert_starts(&second.stderr, "godwit: warning: ");
     assert!(second.stderr.contains("VM one"), "{}", second.stderr);
 
     assert_eq!(daemon.run("vm list").stderr, "");
@@ -439,8 +404,7 @@ fn without_a_majority_commands_say_so_and_read_old_news_when_asked() {
     let ran = daemon.run("node list --stale");
     assert_eq!(ran.code, 0);
     assert!(ran.stderr.contains("may be out of date"), "{}", ran.stderr);
-    let status = daemon.ok("cluster status");
-    assert!(status.contains("  NOT reachable"), "{status}");
+    daemon.shows("cluster status", "  NOT reachable");
     assert_eq!(daemon.json("cluster status")["quorum"], false);
 }
 
@@ -449,10 +413,7 @@ fn a_daemon_that_is_not_there_is_told_with_what_would_help() {
     let daemon = Daemon::start();
     let nowhere = daemon.dir.path().join("no.sock");
     let refused = daemon.fails(74, &format!("vm list --socket {}", nowhere.display()));
-    assert!(
-        refused.contains("no.sock") && refused.contains("godwit node"),
-        "{refused}"
-    );
+    assert_contains_all(&refused, &["no.sock", "godwit node"]);
     std::fs::write(&nowhere, "no socket").unwrap();
     daemon.fails(74, &format!("vm list --socket {}", nowhere.display()));
 }
@@ -471,22 +432,13 @@ fn a_reader_that_has_enough_ends_a_command_without_a_word() {
 #[test]
 fn events_are_told_as_they_happen() {
     let daemon = Daemon::start();
-    let mut watching = Running::spawn(
-        daemon.dir.path(),
-        &mut daemon.command("event watch --from 0"),
-    );
+    let watch = |args| Running::spawn(daemon.dir.path(), &mut daemon.command(args));
+    let mut watching = watch("event watch --from 0");
     let joined = watching.line("1970-01-01T00:00:00.00");
     assert!(joined.contains("created pool shared"), "{joined}");
     daemon.ok("vm create web");
-    loop {
-        if watching.line("1970").contains("starting VM web on node a") {
-            break;
-        }
-    }
-    let mut documents = Running::spawn(
-        daemon.dir.path(),
-        &mut daemon.command("event watch -o json"),
-    );
+    while !watching.line("1970").contains("starting VM web on node a") {}
+    let mut documents = watch("event watch -o json");
     let first: Value = serde_json::from_str(&documents.line("{")).unwrap();
     assert_eq!(first["type"], "heartbeat");
 }

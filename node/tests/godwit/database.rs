@@ -3,16 +3,16 @@
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::mpsc;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use godwit_lab::{Lab, Options};
-use godwit_testkit::{Load, claim, until_within};
+use godwit_testkit::{Load, claim, observed, until_within};
 use serde_json::Value;
 
-use crate::support::{GODWIT, say_skipped};
+use crate::support::{GODWIT, KillOnDrop, say_skipped, words};
 
 /// Enough for a boot in the emulator on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(900);
@@ -43,22 +43,9 @@ const REDIS_PORT: u16 = 6379;
 const START_REDIS: &str = "mkdir redis && cd redis && tar -x && LD_LIBRARY_PATH=$PWD/usr/lib/x86_64-linux-gnu \
                            usr/bin/redis-server --save '' --appendonly no --protected-mode no --daemonize yes";
 
-/// An SSH session that ends when this is dropped. `godwit vm ssh` replaces itself with `ssh`.
-struct Session(Child);
-
-impl Drop for Session {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
 fn godwit(lab: &Lab, node: usize, line: &str) -> Command {
-    let mut command = Command::new(GODWIT);
-    command
-        .args(line.split(' '))
-        .env("GODWIT_SOCKET", lab.socket(node))
-        .env_remove("GODWIT_API");
+    let mut command = lab.operator_command(node);
+    command.args(words(line));
     command.current_dir(lab.dir()).stdin(Stdio::null());
     command
 }
@@ -142,26 +129,19 @@ fn sqlite_keeps_every_commit_through_a_power_cut_of_its_host_long_form() {
     let other = (host + 1) % 3;
 
     let log = lab.dir().join("commits");
-    let mut writer = Session(
-        ssh(&lab, other, WRITE)
-            .stdout(File::create(&log).unwrap())
-            .spawn()
-            .unwrap(),
-    );
+    // `godwit vm ssh` replaces itself with `ssh`.
+    let mut writer = ssh(&lab, other, WRITE);
+    let mut writer = KillOnDrop(writer.stdout(File::create(&log).unwrap()).spawn().unwrap());
     let committed = || fs::read_to_string(&log).unwrap().lines().count() as u64;
     timed("the database has committed transactions", || {
         assert_eq!(writer.0.try_wait().unwrap(), None, "the writer has exited");
-        (committed() >= TRANSACTIONS)
-            .then_some(())
-            .ok_or("too few")?;
+        observed(committed() >= TRANSACTIONS, "too few")?;
         in_sync(&lab, other)
     });
     lab.cut_power(host).unwrap();
     timed("the VM runs on another node", || {
         let vm = show(&lab, other, "vm show db")?;
-        (vm["state"] == "running" && vm["node"]["name"] != name)
-            .then_some(())
-            .ok_or_else(|| vm.to_string())
+        observed(vm["state"] == "running" && vm["node"]["name"] != name, vm)
     });
     drop(writer);
     timed("the guest has booted again", || {

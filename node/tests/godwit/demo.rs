@@ -117,12 +117,17 @@ fn the_demo_s_hanging_disk_holds_only_the_syncs_in_its_directory() {
 
 /// Processes that work in a directory, by their command lines.
 pub(crate) fn processes_in(dir: &Path) -> Vec<Pid> {
+    processes_with(&[dir.to_str().unwrap()])
+}
+
+/// Processes whose command lines contain all of `parts`.
+pub(crate) fn processes_with(parts: &[&str]) -> Vec<Pid> {
     let entries = std::fs::read_dir("/proc").unwrap().flatten();
     let found = entries.filter_map(|entry| {
         let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?;
         let line = std::fs::read(entry.path().join("cmdline")).ok()?;
-        let is_its = String::from_utf8_lossy(&line).contains(dir.to_str()?);
-        is_its.then_some(pid)
+        let line = String::from_utf8_lossy(&line);
+        parts.iter().all(|part| line.contains(part)).then_some(pid)
     });
     found.collect()
 }

@@ -6,24 +6,18 @@ use std::process::Command;
 
 use godwit_testkit::{Load, claim};
 
-use crate::support::{GODWIT, free_port, names, say_skipped};
+use crate::support::{GODWIT, Ran, free_port, names, ran, say_skipped};
 
 const EXAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/guide/examples");
 /// Seconds after which an example is asked to end. It cleans up then, too.
 const LIMIT: &str = "120";
 
-struct Ended {
-    code: Option<i32>,
-    stdout: String,
-    stderr: String,
-}
-
-impl Ended {
+impl Ran {
     /// Asserts that it succeeded and wrote these texts, in this order.
     #[track_caller]
     fn showed(&self, texts: &[&str]) {
         let Self { stdout, stderr, .. } = self;
-        assert_eq!(self.code, Some(0), "{stdout}\n{stderr}");
+        assert_eq!(self.code, 0, "{stdout}\n{stderr}");
         let mut rest = stdout.as_str();
         for text in texts {
             let Some((_, after)) = rest.split_once(text) else {
@@ -36,22 +30,15 @@ impl Ended {
 
 /// Runs an example to its end, and asserts that it leaves no file behind. It leaves no process either: daemons and
 /// guests have its output open, which is read until all have closed it.
-fn run(example: &str, port: &str) -> Ended {
+fn run(example: &str, port: &str) -> Ran {
     let dir = tempfile::tempdir().unwrap();
     let programs = Path::new(GODWIT).parent().unwrap().display();
     let path = format!("{programs}:{}", std::env::var("PATH").unwrap());
-    let ended = Command::new("timeout")
+    let ended = ran(Command::new("timeout")
         .args([LIMIT, "sh", &format!("{EXAMPLES}/{example}")])
         .env("PATH", path)
         .env("TMPDIR", dir.path())
-        .env("PORT", port)
-        .output()
-        .unwrap();
-    let ended = Ended {
-        code: ended.status.code(),
-        stdout: String::from_utf8(ended.stdout).unwrap(),
-        stderr: String::from_utf8(ended.stderr).unwrap(),
-    };
+        .env("PORT", port));
     assert_eq!(names(dir.path()), [""; 0], "{}", ended.stderr);
     ended
 }
@@ -75,7 +62,7 @@ fn an_example_that_fails_tells_why_and_leaves_nothing_behind() {
     let port = free_port().to_string();
     let _held = [1, 2, 3].map(|host| UdpSocket::bind(format!("127.0.0.{host}:{port}")).unwrap());
     let ended = run("cluster.sh", &port);
-    assert_ne!(ended.code, Some(0), "{}", ended.stdout);
+    assert_ne!(ended.code, 0, "{}", ended.stdout);
     let reason = format!("cannot listen on 127.0.0.1:{port}");
     assert!(ended.stderr.contains(&reason), "{}", ended.stderr);
 }

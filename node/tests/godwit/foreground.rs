@@ -4,7 +4,9 @@ use std::path::Path;
 
 use rustix::process::Signal;
 
-use crate::support::{GODWIT, NOTICE, Running, assert_contains, cli, field, godwit, names, words};
+use crate::support::{
+    GODWIT, NOTICE, Running, assert_contains, assert_grown, cli, field, godwit, names, words,
+};
 
 /// A guest of 32 MiB, with more options of `godwit run`.
 fn small(dir: &Path, options: &str) -> Running {
@@ -122,19 +124,10 @@ fn a_restored_guest_goes_on_where_its_snapshot_was_taken() {
         let first = guest.line("heartbeat");
         let second = guest.line("heartbeat");
         guest.quit();
-        assert!(
-            field(&first, "seq") > field(&before, "seq"),
-            "{how}: {first}"
-        );
+        assert_grown("seq", &before, &first);
         assert_eq!(field(&second, "seq"), field(&first, "seq") + 1, "{how}");
-        assert!(
-            field(&first, "time_ns") > field(&before, "time_ns"),
-            "{how}: {first}"
-        );
-        assert!(
-            field(&second, "time_ns") > field(&first, "time_ns"),
-            "{how}"
-        );
+        assert_grown("time_ns", &before, &first);
+        assert_grown("time_ns", &first, &second);
     }
     let shown = godwit(dir.path(), "snapshot inspect snaps/0001");
     assert_eq!(shown.code, Some(0));

@@ -1,8 +1,7 @@
 //! `godwit receive` against sources that lie, stall and flood: it ends for a coded reason, in bounded
 //! memory, and nothing of what was built is left.
 
-use std::sync::Arc;
-use std::thread;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use godwit_migration::page::{
@@ -27,7 +26,7 @@ use crate::peer::{
     FakeTarget, answer, dial, greet, hear_out, hear_source, hear_target, runtime, send, watch_peak,
     within,
 };
-use crate::support::{PATIENCE, names};
+use crate::support::{PATIENCE, in_lanes, names};
 
 /// The offered guest has 128 MiB, of which at most one huge page is written.
 const MOST_BYTES: u64 = (16 + 2) << 20;
@@ -125,11 +124,7 @@ impl Lie {
             Self::PagesWithoutEnd => offer.pages = u64::MAX,
             Self::NoStreams => offer.streams = 0,
             Self::TooManyStreams => offer.streams = u16::MAX,
-            Self::MoreMemoryThanThereIs => {
-                spec.memory.size_bytes = 1 << 40;
-                offer.spec = spec.encode().unwrap();
-                offer.pages = (1 << 40) / PAGE_BYTES as u64;
-            }
+            Self::MoreMemoryThanThereIs => too_much_memory(&mut offer, spec),
             Self::OtherCpu => all_features(&mut offer),
             Self::OtherDevice => offer.devices.push(unknown),
             Self::DiskThatIsNotHere => {
@@ -159,9 +154,7 @@ impl Lie {
             Self::EverythingAtOnce => {
                 all_features(&mut offer);
                 offer.devices.push(unknown);
-                spec.memory.size_bytes = 1 << 40;
-                offer.spec = spec.encode().unwrap();
-                offer.pages = (1 << 40) / PAGE_BYTES as u64;
+                too_much_memory(&mut offer, spec);
             }
             _ => {}
         }
@@ -292,6 +285,12 @@ async fn say(link: &mut SourceLink, message: FromSource) {
     crate::peer::say(&mut link.control, &message).await;
 }
 
+fn too_much_memory(offer: &mut Offer, mut spec: GuestSpec) {
+    spec.memory.size_bytes = 1 << 40;
+    offer.spec = spec.encode().unwrap();
+    offer.pages = (1 << 40) / PAGE_BYTES as u64;
+}
+
 /// A CPU that has everything.
 fn all_features(offer: &mut Offer) {
     let extended_features = 7;
@@ -340,12 +339,8 @@ fn batches(offer: &Offer, round: u32, first: u64, count: u64) -> Vec<u8> {
 /// The offer of a real guest, which then stays where it is.
 fn real_offer() -> Offer {
     let dir = tempfile::tempdir().unwrap();
-    let mut source = run(
-        dir.path(),
-        "a.sock",
-        "1",
-        "heartbeat=20 every=5 check=1M regs",
-    );
+    let cmdline = "heartbeat=20 every=5 check=1M regs";
+    let mut source = run(dir.path(), "a.sock", "1", cmdline);
     let runtime = runtime();
     let mut target = FakeTarget::listen(&runtime);
     let (to, token) = (target.to(), target.token());
@@ -414,23 +409,11 @@ fn a_guest_can_be_moved_as_soon_as_its_socket_is_there() {
 #[test]
 fn whatever_a_source_says_the_target_ends_for_a_coded_reason_in_bounded_memory() {
     let offer = real_offer();
-    let next = std::sync::atomic::AtomicUsize::new(0);
-    let wrong = thread::scope(|scope| {
-        let lanes: Vec<_> = (0..AT_ONCE)
-            .map(|_| {
-                scope.spawn(|| {
-                    let mut wrong = Vec::new();
-                    while let Some(&(lie, expected)) =
-                        Lie::ALL.get(next.fetch_add(1, std::sync::atomic::Ordering::Relaxed))
-                    {
-                        wrong.extend(lie_to_a_target(lie, expected, offer.clone()));
-                    }
-                    wrong
-                })
-            })
-            .collect();
-        let lanes = lanes.into_iter().flat_map(|lane| lane.join().unwrap());
-        lanes.collect::<Vec<_>>()
+    let wrong = Mutex::new(Vec::new());
+    in_lanes(AT_ONCE, Lie::ALL, |(), &(lie, expected)| {
+        let found = lie_to_a_target(lie, expected, offer.clone());
+        wrong.lock().unwrap().extend(found);
     });
+    let wrong = wrong.into_inner().unwrap();
     assert!(wrong.is_empty(), "{wrong:#?}");
 }

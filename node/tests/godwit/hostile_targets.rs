@@ -12,13 +12,13 @@ use godwit_proto::version::VersionRange;
 use tokio::time::timeout;
 
 use crate::moving::{
-    Hold, assert_healthy, assert_memory_intact, migrate, mover, receipt_of, receive, request, run,
-    run_idle, run_with_chaos, until_progress,
+    Hold, assert_healthy, assert_memory_intact, migrate, move_away, mover, receipt_of, receive,
+    request, run, run_idle, run_with_chaos, until_progress,
 };
 use crate::peer::{
     FakeTarget, answer, drain_bulk, greet, hear_out, hear_source, peak_bytes, runtime, send, within,
 };
-use crate::support::{PATIENCE, assert_contains, godwit};
+use crate::support::{PATIENCE, assert_contains, godwit, temp_dir};
 
 const GUEST: &str = "heartbeat=20 every=50 check=16M,rate:5000,verify:50000 regs";
 /// What a source may come to use: the guest touches some 20 MiB, copies of pages for deltas are at most
@@ -182,8 +182,7 @@ async fn say(link: &mut TargetLink, message: FromTarget) {
 
 #[test]
 fn whatever_a_target_says_the_guest_stays_for_a_coded_reason_and_can_be_moved_later() {
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
+    let dir = &*temp_dir();
     let mut source = run_idle(dir, "a.sock", 16);
     let runtime = runtime();
     let mut wrong = Vec::new();
@@ -212,8 +211,7 @@ fn whatever_a_target_says_the_guest_stays_for_a_coded_reason_and_can_be_moved_la
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
 
-    let (mut target, to, token) = receive(dir, "token", "");
-    migrate(dir, "a.sock", &to, &token, "").assert_success();
+    let mut target = move_away(dir);
     assert_memory_intact(&mut target);
 }
 
@@ -247,8 +245,7 @@ async fn take(link: &mut TargetLink) -> Epoch {
 
 #[test]
 fn a_confused_target_that_never_ran_the_guest_gives_it_back() {
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
+    let dir = &*temp_dir();
     let mut source = run(dir, "a.sock", "1", GUEST);
     assert_healthy(&mut source);
     let runtime = runtime();
@@ -284,8 +281,7 @@ fn a_confused_target_that_never_ran_the_guest_gives_it_back() {
 
 #[test]
 fn a_token_lets_one_source_in_and_the_second_waits_for_nothing() {
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
+    let dir = &*temp_dir();
     let quiet = "heartbeat=20 every=50 check=2M,rate:100,verify:5000 regs";
     let mut first = run_with_chaos(dir, "a.sock", quiet);
     assert_healthy(&mut first);

@@ -7,17 +7,16 @@ use godwit_proto::state::pci::PciDeviceState;
 use rustix::process::Signal;
 
 use crate::moving::{
-    CHECK, Hold, SMALL_CHECK, assert_disk_intact, assert_healthy, assert_memory_intact,
-    assert_refused, launch, migrate, move_on, move_slowly, mover, receipt_of, receive, report,
-    request, run, run_idle, run_with_chaos, until_progress, with_disk,
+    BUSY_DISK, CHECK, Hold, SMALL_CHECK, assert_disk_intact, assert_healthy, assert_memory_intact,
+    assert_refused, launch, migrate, move_away, move_on, move_slowly, mover, receipt_of, receive,
+    report, request, run, run_idle, run_with_chaos, try_move, until_progress, with_disk,
 };
-use crate::support::{Running, assert_contains, field, godwit, names};
+use crate::support::{Running, assert_contains, assert_grown, field, godwit, names, temp_dir};
 
 #[test]
 fn a_moved_guest_goes_on_and_finds_its_memory_right() {
     for cpus in ["1", "4"] {
-        let dir = tempfile::tempdir().unwrap();
-        let dir = dir.path();
+        let dir = &*temp_dir();
         let mut source = run(dir, "a.sock", cpus, CHECK);
         assert_healthy(&mut source);
         let (mut target, to, token) = receive(dir, "token", "");
@@ -30,14 +29,8 @@ fn a_moved_guest_goes_on_and_finds_its_memory_right() {
         assert_contains(&left.stderr, "VM migrated to the target");
 
         let first = target.line("heartbeat ");
-        assert!(
-            field(&first, "seq") > field(&beat, "seq"),
-            "{beat} then {first}"
-        );
-        assert!(
-            field(&first, "time_ns") > field(&beat, "time_ns"),
-            "{beat} then {first}"
-        );
+        assert_grown("seq", &beat, &first);
+        assert_grown("time_ns", &beat, &first);
         // No beat is lost, and none comes twice. One that the guest was telling when it moved begins here
         // and ends there.
         let whole = |line: &&String| line.starts_with("heartbeat ") && line.contains(" ticks=");
@@ -59,8 +52,7 @@ fn a_moved_guest_goes_on_and_finds_its_memory_right() {
 
 #[test]
 fn a_vm_with_a_gap_in_its_slots_migrates() {
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
+    let dir = &*temp_dir();
     std::fs::write(dir.join("disk"), vec![0; 2 << 20]).unwrap();
     godwit(dir, "run --disk disk,slot=0").assert_failure(ErrorCode::ConfigInvalid);
 
@@ -82,9 +74,8 @@ fn a_vm_with_a_gap_in_its_slots_migrates() {
 
 #[test]
 fn a_disk_goes_with_its_guest_and_no_write_is_lost_or_repeated() {
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
-    let mut guest = with_disk(dir, "0.sock", "every=50 blk=size:8M,flush:7 check=8M,cpu:0");
+    let dir = &*temp_dir();
+    let mut guest = with_disk(dir, "0.sock", BUSY_DISK);
     assert_eq!(report(&mut guest, "blk writes=", "lost"), 0);
     for turn in 0..3 {
         (guest, _) = move_on(dir, turn, "", "");
@@ -96,11 +87,9 @@ fn a_disk_goes_with_its_guest_and_no_write_is_lost_or_repeated() {
 
 #[test]
 fn a_target_that_cannot_have_the_guest_leaves_it_where_it_is() {
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
+    let dir = &*temp_dir();
     let mut source = with_disk(dir, "a.sock", SMALL_CHECK);
-    let (target, to, token) = receive(dir, "token", "--disk disk0=missing");
-    let refused = migrate(dir, "a.sock", &to, &token, "");
+    let (target, refused) = try_move(dir, "--disk disk0=missing", "");
     refused.assert_failure(ErrorCode::Disk);
     assert_contains(&refused.stderr, "does not exist");
     target.end().assert_failure(ErrorCode::Disk);
@@ -109,8 +98,7 @@ fn a_target_that_cannot_have_the_guest_leaves_it_where_it_is() {
 
 #[test]
 fn a_guest_whose_disk_another_takes_at_the_last_moment_goes_on_at_the_source() {
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
+    let dir = &*temp_dir();
     let mut source = with_disk(dir, "a.sock", SMALL_CHECK);
     assert_healthy(&mut source);
     // The target is to use a copy, which a third guest uses already: it learns that when the guest is
@@ -118,8 +106,7 @@ fn a_guest_whose_disk_another_takes_at_the_last_moment_goes_on_at_the_source() {
     std::fs::copy(dir.join("disk"), dir.join("copy")).unwrap();
     let mut third = Running::start(dir, "run --disk copy");
     third.line("heartbeat ");
-    let (target, to, token) = receive(dir, "token", "--disk disk0=copy");
-    let failed = migrate(dir, "a.sock", &to, &token, "");
+    let (target, failed) = try_move(dir, "--disk disk0=copy", "");
     failed.assert_failure(ErrorCode::NeverStarted);
     assert_contains(&failed.stderr, "in use by another VM");
     assert_ne!(target.end().code, Some(0));
@@ -129,18 +116,13 @@ fn a_guest_whose_disk_another_takes_at_the_last_moment_goes_on_at_the_source() {
 
 #[test]
 fn a_wrong_token_moves_nothing() {
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
+    let dir = &*temp_dir();
     let mut source = run(dir, "a.sock", "1", SMALL_CHECK);
     let (_other, _, of_another) = receive(dir, "other", "");
     let (mut target, to, token) = receive(dir, "token", "--socket b.sock");
     for wrong in [of_another.as_str(), "nonsense", ""] {
         let refused = migrate(dir, "a.sock", &to, wrong, "");
-        assert!(
-            !matches!(refused.code, Some(0) | None),
-            "{wrong}: {}",
-            refused.stderr
-        );
+        refused.assert_error();
         assert_eq!(refused.stderr.lines().count(), 1, "{}", refused.stderr);
     }
     assert_healthy(&mut source);
@@ -153,20 +135,18 @@ fn a_wrong_token_moves_nothing() {
 
 #[test]
 fn nobody_at_the_target_is_noticed_and_the_guest_stays() {
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
+    let dir = &*temp_dir();
     let mut source = run_idle(dir, "a.sock", 48);
     let (target, to, token) = receive(dir, "token", "");
     drop(target);
     let failed = migrate(dir, "a.sock", &to, &token, "");
-    assert!(!matches!(failed.code, Some(0) | None), "{}", failed.stderr);
+    failed.assert_error();
     assert_memory_intact(&mut source);
 }
 
 #[test]
 fn a_cancelled_migration_leaves_the_guest_undisturbed_and_the_next_succeeds() {
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
+    let dir = &*temp_dir();
     let mut source = run_with_chaos(dir, "a.sock", SMALL_CHECK);
     assert_healthy(&mut source);
     let (target, to, token) = receive(dir, "token", "");
@@ -183,15 +163,13 @@ fn a_cancelled_migration_leaves_the_guest_undisturbed_and_the_next_succeeds() {
     assert_ne!(target.end().code, Some(0));
     assert_healthy(&mut source);
 
-    let (mut target, to, token) = receive(dir, "token2", "");
-    assert_eq!(migrate(dir, "a.sock", &to, &token, "").code, Some(0));
+    let mut target = move_away(dir);
     assert_healthy(&mut target);
 }
 
 #[test]
 fn a_target_that_is_killed_while_memory_is_copied_costs_nothing() {
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
+    let dir = &*temp_dir();
     let mut source = run_idle(dir, "a.sock", 48);
     let (target, to, token) = receive(dir, "token", "");
     let mover = move_slowly(dir, "a.sock", &to, &token);
@@ -203,8 +181,7 @@ fn a_target_that_is_killed_while_memory_is_copied_costs_nothing() {
 
 #[test]
 fn a_source_that_stalls_keeps_its_vm_and_the_target_names_the_silence() {
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
+    let dir = &*temp_dir();
     let mut source = run_idle(dir, "a.sock", 48);
     let (target, to, token) = receive(dir, "token", "");
     let mover = move_slowly(dir, "a.sock", &to, &token);
@@ -222,8 +199,7 @@ fn a_source_that_stalls_keeps_its_vm_and_the_target_names_the_silence() {
 
 #[test]
 fn a_target_that_is_told_to_stop_ends_at_once_and_the_guest_stays() {
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
+    let dir = &*temp_dir();
     let (idle, ..) = receive(dir, "idle", "");
     idle.signal(Signal::TERM);
     idle.end().assert_failure(ErrorCode::Cancelled);
@@ -241,9 +217,8 @@ fn a_target_that_is_told_to_stop_ends_at_once_and_the_guest_stays() {
 
 #[test]
 fn a_token_is_read_from_a_file_or_standard_input() {
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
-    let _guest = run(dir, "a.sock", "1", "heartbeat=20");
+    let dir = &*temp_dir();
+    let _guest = run(dir, "a.sock", "1", "heartbeat=100");
     let (mut target, to, token) = receive(dir, "token", "");
     let migrate = format!("migrate --from a.sock --to {to}");
     let mut forecast = Running::start(dir, &format!("{migrate} --token - --forecast=1"));

@@ -4,7 +4,6 @@
 use std::net::UdpSocket;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use godwit_testkit::{Load, claim, until};
@@ -12,6 +11,7 @@ use godwit_testkit::{Load, claim, until};
 use crate::migrate_modes::{has_post_copy, phases};
 use crate::moving::{assert_disk_intact, assert_healthy, launch, move_on};
 use crate::reach::{in_own_namespaces, make_bridge_with_taps};
+use crate::support::{Background, temp_dir};
 
 const MAC: &str = "02:00:00:00:00:67";
 /// Bytes of a datagram.
@@ -20,12 +20,11 @@ const SIZE: usize = 1024;
 /// Sends numbered datagrams and looks at what comes back.
 struct Flood {
     shared: Arc<Shared>,
-    thread: Option<JoinHandle<()>>,
+    _thread: Background,
 }
 
 #[derive(Default)]
 struct Shared {
-    over: AtomicBool,
     answered: AtomicU64,
     wrong: AtomicU64,
 }
@@ -33,14 +32,9 @@ struct Shared {
 impl Flood {
     fn start(to: &'static str) -> Self {
         let shared = Arc::new(Shared::default());
-        let thread = {
-            let shared = shared.clone();
-            thread::spawn(move || flood(to, &shared))
-        };
-        Self {
-            shared,
-            thread: Some(thread),
-        }
+        let counters = shared.clone();
+        let _thread = Background::start(move |is_over| flood(to, &counters, is_over));
+        Self { shared, _thread }
     }
 
     /// Waits until the guest has answered many more.
@@ -55,15 +49,6 @@ impl Flood {
     }
 }
 
-impl Drop for Flood {
-    fn drop(&mut self) {
-        self.shared.over.store(true, Ordering::SeqCst);
-        if let Some(thread) = self.thread.take() {
-            let _ = thread.join();
-        }
-    }
-}
-
 /// The content of datagram `number`.
 fn content(number: u64) -> Vec<u8> {
     let mut bytes = number.to_le_bytes().to_vec();
@@ -71,14 +56,14 @@ fn content(number: u64) -> Vec<u8> {
     bytes
 }
 
-fn flood(to: &str, shared: &Shared) {
+fn flood(to: &str, shared: &Shared, is_over: &AtomicBool) {
     let socket = UdpSocket::bind("10.66.0.1:0").unwrap();
     socket
         .set_read_timeout(Some(Duration::from_millis(1)))
         .unwrap();
     let mut answer = [0; 2 * SIZE];
     let mut number = 0;
-    while !shared.over.load(Ordering::SeqCst) {
+    while !is_over.load(Ordering::SeqCst) {
         // Nobody may be there just now: datagrams are lost then, and that is all.
         let _ = socket.send_to(&content(number), to);
         number += 1;
@@ -102,8 +87,7 @@ fn disk_network_and_memory_are_right_while_memory_follows() {
         return;
     }
     make_bridge_with_taps("multi_queue");
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
+    let dir = &*temp_dir();
     let disk = std::fs::File::create(dir.join("disk")).unwrap();
     disk.set_len(64 << 20).unwrap();
     let options =

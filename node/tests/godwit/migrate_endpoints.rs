@@ -10,13 +10,13 @@ use serde_json::Value;
 
 use crate::migrate_modes::{await_post_copy, has_post_copy, slow_post_copy};
 use crate::moving::{
-    CHECK, Hold, MEMORY_CHECK, SMALL_CHECK, assert_all_memory_intact, assert_healthy,
-    assert_memory_intact, migrate, move_slowly, mover, page_bytes, receipt_of, receive, request,
-    run, run_idle, run_with_chaos, until_progress,
+    Hold, MEMORY_CHECK, SMALL_CHECK, assert_all_memory_intact, assert_healthy,
+    assert_memory_intact, migrate, move_slowly, mover, page_bytes, receipt_of, receive,
+    receive_next, request, run, run_idle, run_with_chaos, until_progress,
 };
 use crate::peer::{dial, runtime};
 use crate::relay::Relay;
-use crate::support::{Running, godwit};
+use crate::support::{Running, godwit, temp_dir};
 
 /// A process that waits for a guest at two addresses, which are these.
 fn receive_at_two(dir: &Path, name: &str, more: &str) -> (Running, [String; 2], String) {
@@ -48,10 +48,9 @@ fn memory_goes_over_both_addresses_in_every_mode_that_copies_it() {
     if !has_post_copy() {
         return;
     }
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
-    let mut guest = run(dir, "0.sock", "2", CHECK);
-    assert_healthy(&mut guest);
+    let dir = &*temp_dir();
+    let mut guest = run(dir, "0.sock", "2", MEMORY_CHECK);
+    assert_memory_intact(&mut guest);
     // Where little is sent, it is to take so long that every stream has its turn.
     let modes = [
         ["--mode=pre-copy", "--bandwidth=4G"],
@@ -59,16 +58,15 @@ fn memory_goes_over_both_addresses_in_every_mode_that_copies_it() {
         ["--mode=hybrid", "--bandwidth=64M"],
     ];
     for (turn, [mode, cap]) in modes.into_iter().enumerate() {
-        let (here, there) = (format!("{turn}.sock"), format!("{}.sock", turn + 1));
-        let (target, to, token) =
-            receive_at_two(dir, &format!("token{turn}"), &format!("--socket {there}"));
+        let here = format!("{turn}.sock");
+        let (target, to, token) = receive_next(dir, turn, "--listen 127.0.0.2:0");
         // What memory weighs is to differ from one stream to the other by little.
         let options = format!("{mode} {cap} --compression=off");
-        let receipt = migrate(dir, &here, &to.join(","), &token, &options).document();
+        let receipt = migrate(dir, &here, &to, &token, &options).document();
         assert!(warnings(&receipt).is_empty(), "{mode}: {receipt}");
         let sent = sent(&receipt);
         let used: Vec<_> = sent.iter().map(|&(address, _)| address).collect();
-        assert_eq!(used, to, "{mode}");
+        assert!(used.len() == 2 && used.join(",") == to, "{mode}: {used:?}");
         let total: u64 = sent.iter().map(|&(_, bytes)| bytes).sum();
         assert!(total > 48 << 20, "{mode}: {receipt}");
         // Streams help themselves, so one on a busy machine gets far less, but more than a greeting.
@@ -77,14 +75,13 @@ fn memory_goes_over_both_addresses_in_every_mode_that_copies_it() {
         }
         assert_eq!(guest.end().code, Some(0), "{mode}");
         guest = target;
-        assert_healthy(&mut guest);
+        assert_all_memory_intact(&mut guest);
     }
 }
 
 #[test]
 fn without_an_address_the_guest_goes_where_the_token_says() {
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
+    let dir = &*temp_dir();
     let source = run(dir, "a.sock", "1", SMALL_CHECK);
     let (mut target, to, token) = receive_at_two(dir, "token", "");
     let args = format!("migrate --from a.sock --token {token} --receipt");
@@ -100,15 +97,13 @@ fn without_an_address_the_guest_goes_where_the_token_says() {
 
 #[test]
 fn an_address_that_nobody_answers_at_is_told_and_done_without_wherever_it_stands() {
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
+    let dir = &*temp_dir();
     let nobody = UdpSocket::bind("127.0.0.3:0").unwrap();
     let missing = nobody.local_addr().unwrap().to_string();
     let mut guest = run_idle(dir, "0.sock", 4);
     for (turn, first) in [false, true].into_iter().enumerate() {
-        let (here, there) = (format!("{turn}.sock"), format!("{}.sock", turn + 1));
-        let (target, to, token) =
-            receive(dir, &format!("token{turn}"), &format!("--socket {there}"));
+        let here = format!("{turn}.sock");
+        let (target, to, token) = receive_next(dir, turn, "");
         let order = match first {
             true => [missing.as_str(), &to],
             false => [to.as_str(), &missing],
@@ -127,8 +122,7 @@ fn an_address_that_nobody_answers_at_is_told_and_done_without_wherever_it_stands
 
 #[test]
 fn a_guest_stays_when_one_of_its_ways_is_cut_before_the_switch_and_goes_by_the_other() {
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
+    let dir = &*temp_dir();
     let mut source = run_idle(dir, "a.sock", 48);
     let (target, [one, other], token) = receive_at_two(dir, "token", "");
     let relay = Relay::start(&other);
@@ -159,8 +153,7 @@ fn memory_that_follows_goes_on_by_what_is_left_when_one_way_is_cut_and_stays_so(
     if !has_post_copy() {
         return;
     }
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
+    let dir = &*temp_dir();
     for cut_first in [false, true] {
         let name = if cut_first { "first" } else { "second" };
         let mut source = run(dir, name, "2", MEMORY_CHECK);
@@ -188,15 +181,10 @@ fn memory_that_follows_goes_on_by_what_is_left_when_one_way_is_cut_and_stays_so(
 
 #[test]
 fn the_cap_holds_for_all_addresses_together() {
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
+    let dir = &*temp_dir();
     // With unlimited writes, the time to converge would depend on the machine's speed.
-    let mut source = run(
-        dir,
-        "a.sock",
-        "1",
-        "heartbeat=100 check=48M,rate:100,verify:100",
-    );
+    let cmdline = "heartbeat=100 check=48M,rate:100,verify:100";
+    let mut source = run(dir, "a.sock", "1", cmdline);
     source.line("check id=");
     let (mut target, to, token) = receive_at_two(dir, "token", "");
     let options = "--bandwidth=16M --compression=off --mode=pre-copy";
@@ -212,8 +200,7 @@ fn the_cap_holds_for_all_addresses_together() {
 
 #[test]
 fn strangers_at_any_address_are_refused_by_code_and_the_guest_moves_unharmed() {
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
+    let dir = &*temp_dir();
     let mut source = run_with_chaos(dir, "a.sock", SMALL_CHECK);
     assert_healthy(&mut source);
     let (mut target, to, token) = receive_at_two(dir, "token", "");
@@ -222,29 +209,20 @@ fn strangers_at_any_address_are_refused_by_code_and_the_guest_moves_unharmed() {
     until_progress(dir, "a.sock", |now| now["round"] != 0);
     let known: Token = token.parse().unwrap();
     let forged = Token::generate(known.target, &[]).unwrap();
+    let assert_told = |refused: TransportError, expected| {
+        let is_told = matches!(refused, TransportError::Refused { code, .. } if code == expected);
+        assert!(is_told, "{refused:?}");
+    };
     runtime().block_on(async {
         for address in &to {
             // The secret of another migration; the right one, that somebody else has used.
-            for (text, expected) in [
-                (forged.to_text(), CloseCode::BadToken),
-                (token.clone(), CloseCode::TokenUsed),
-            ] {
-                let refused = dial(address, &text).await.unwrap_err();
-                let is_told =
-                    matches!(refused, TransportError::Refused { code, .. } if code == expected);
-                assert!(is_told, "{refused:?}");
-            }
+            let refused = dial(address, &forged.to_text()).await;
+            assert_told(refused.unwrap_err(), CloseCode::BadToken);
+            let refused = dial(address, &token).await;
+            assert_told(refused.unwrap_err(), CloseCode::TokenUsed);
             let dialer = Dialer::new(known.clone(), Tuning::default(), VERSIONS).unwrap();
             let at: SocketAddr = address.parse().unwrap();
-            let refused = dialer.resume(at).await.unwrap_err();
-            let is_told = matches!(
-                refused,
-                TransportError::Refused {
-                    code: CloseCode::TokenUsed,
-                    ..
-                }
-            );
-            assert!(is_told, "{refused:?}");
+            assert_told(dialer.resume(at).await.unwrap_err(), CloseCode::TokenUsed);
         }
     });
     drop(hold);

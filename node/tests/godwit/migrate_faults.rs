@@ -8,8 +8,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::thread;
 use std::time::Instant;
 
 use godwit_migration::fault::{Fault, OnError, Side, Step};
@@ -19,7 +17,7 @@ use tempfile::TempDir;
 
 use crate::migrate_modes::has_post_copy;
 use crate::moving::{launch, migrate, receive};
-use crate::support::{Running, field, godwit};
+use crate::support::{Running, field, godwit, in_lanes};
 
 /// Cases that run at once. Most of their time they wait until a dead peer is taken for dead.
 const LANES: usize = 12;
@@ -208,8 +206,6 @@ fn cases(plain: bool, faults: &[&str]) -> Vec<Case> {
 #[derive(Default)]
 struct Lane {
     guest: Option<Guest>,
-    /// Processes that gave the guest away and do not know what became of it.
-    silent: Vec<Running>,
     made: usize,
 }
 
@@ -347,7 +343,7 @@ impl Lane {
             self.guest = Some(guest);
         } else if code == i32::from(ErrorCode::Unconfirmed.exit_code()) {
             assert!(case.after && !case.moves(), "given up: {text}");
-            self.judge_unconfirmed(guest, target);
+            Self::judge_unconfirmed(guest, target);
         } else {
             assert!(!case.moves(), "it should have moved: {text}");
             println!("{fault} aborted the migration: {text}");
@@ -363,7 +359,7 @@ impl Lane {
             );
             guest.beats.await_in(&mut guest.process);
             if !case.kills(Side::Target) {
-                assert!(!matches!(target.end().code, Some(0) | None));
+                target.end().assert_error();
             }
             guest.beats.await_in(&mut guest.process);
             self.migrate_without_fault(guest);
@@ -393,14 +389,14 @@ impl Lane {
     fn judge_after_source_died(&mut self, case: &Case, mut guest: Guest, mut target: Running) {
         assert_eq!(guest.process.end().code, None, "killed");
         if guest.beats.await_or_exit(&mut target, 3) == 0 {
-            assert!(!matches!(target.end().code, Some(0) | None));
+            target.end().assert_error();
         } else {
             assert!(case.after, "nobody gave the guest up");
         }
     }
 
     /// The source gave the guest up: it never runs there again, whether or not it runs at the target.
-    fn judge_unconfirmed(&mut self, mut guest: Guest, mut target: Running) {
+    fn judge_unconfirmed(mut guest: Guest, mut target: Running) {
         guest.beats.take(&mut guest.process);
         guest.beats.await_or_exit(&mut target, 10);
         if target.is_over() {
@@ -411,10 +407,7 @@ impl Lane {
         assert!(!guest.process.is_over(), "the source keeps the memory");
         let resume = format!("vmm-ctl --socket {} resume", guest.socket);
         godwit(guest.dir.path(), &resume).assert_failure(ErrorCode::WrongState);
-        self.silent.push(guest.process);
-        for mut process in self.silent.drain(..) {
-            assert_eq!(guest.beats.take(&mut process), 0);
-        }
+        assert_eq!(guest.beats.take(&mut guest.process), 0);
     }
 }
 
@@ -453,19 +446,12 @@ fn run(mut cases: Vec<Case>) {
         let waits = matches!(case.fault, Fault::Cut(_) | Fault::Kill);
         (!(waits && case.after), !waits)
     });
-    let (next, failures) = (AtomicUsize::new(0), Mutex::new(BTreeMap::new()));
+    let failures = Mutex::new(BTreeMap::new());
     let begin = Instant::now();
-    thread::scope(|scope| {
-        for _ in 0..LANES {
-            scope.spawn(|| {
-                let mut lane = Lane::default();
-                while let Some(case) = cases.get(next.fetch_add(1, Ordering::Relaxed)) {
-                    if let Err(text) = lane.try_case(case) {
-                        lane = Lane::default();
-                        failures.lock().unwrap().insert(format!("{case:?}"), text);
-                    }
-                }
-            });
+    in_lanes(LANES, &cases, |lane: &mut Lane, case| {
+        if let Err(text) = lane.try_case(case) {
+            *lane = Lane::default();
+            failures.lock().unwrap().insert(format!("{case:?}"), text);
         }
     });
     println!("{} cases in {:.1?}", cases.len(), begin.elapsed());

@@ -11,10 +11,10 @@ use serde_json::Value;
 
 use crate::migrate_modes::has_post_copy;
 use crate::moving::{
-    SMALL_CHECK, assert_healthy, assert_memory_intact, page_bytes, receive, report, request, run,
-    run_idle, until_progress, with_disk,
+    SMALL_CHECK, assert_all_memory_intact, assert_healthy, assert_memory_intact, page_bytes,
+    receive, report, request, run, run_idle, until_progress, with_disk,
 };
-use crate::support::{Ended, PATIENCE, godwit};
+use crate::support::{Ended, PATIENCE, godwit, temp_dir};
 
 fn migrate(dir: &Path, to: &str, token: &str, more: &str) -> Ended {
     crate::moving::migrate(dir, "a.sock", to, token, more)
@@ -31,26 +31,24 @@ fn assert_near(what: &str, said: f64, was: f64, factor: f64, ms: f64) {
     assert!(near, "{what}: {said} ms forecast, {was} ms later");
 }
 
-/// A forecast for `words` and the move that follows, by the same token. The guest goes on undisturbed.
-fn forecast_and_move(cmdline: &str, words: &str) -> (Value, Value) {
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
-    let mut source = run(dir, "a.sock", "2", cmdline);
-    report(&mut source, "check id=", "filled");
-    assert_healthy(&mut source);
+/// A forecast and the move that follows, by the same token. The guest goes on undisturbed.
+fn forecast_and_move() -> (Value, Value) {
+    let dir = &*temp_dir();
+    let mut source = run(dir, "a.sock", "2", CALM);
+    assert_memory_intact(&mut source);
     let (mut target, to, token) = receive(dir, "token", "");
-    let with = |more: &str| migrate(dir, &to, &token, &format!("{words} {more}"));
+    let with = |more: &str| migrate(dir, &to, &token, &format!("{CALMLY} {more}"));
     let mut forecast = Value::Null;
     for _ in 0..2 {
         let begun = Instant::now();
         forecast = with("--forecast=1").document();
         assert!(begun.elapsed() >= Duration::from_secs(1));
         assert!(!target.is_over());
-        assert_healthy(&mut source);
+        assert_memory_intact(&mut source);
     }
     let receipt = with("").document();
     assert_eq!(source.end().code, Some(0));
-    assert_healthy(&mut target);
+    assert_all_memory_intact(&mut target);
     // A forecast leaves the target's threads behind guests, and a vCPU has the priority of the thread that built it.
     let usual = rustix::process::getpriority_process(None).unwrap();
     // The software processor's vCPUs choose a priority of their own.
@@ -91,12 +89,12 @@ fn assert_came_true(forecast: &Value, receipt: &Value) {
 }
 
 /// An eighth of what the link takes.
-const CALM: &str = "heartbeat=20 every=50 check=48M,rate:2000,verify:100000 regs";
+const CALM: &str = "heartbeat=500 every=50 check=48M,rate:2000,verify:100000";
 const CALMLY: &str = "--mode pre-copy --bandwidth 64M";
 
 #[test]
 fn a_forecast_leaves_the_guest_alone_and_the_move_can_follow_by_the_same_token() {
-    let (forecast, receipt) = forecast_and_move(CALM, CALMLY);
+    let (forecast, receipt) = forecast_and_move();
     assert_eq!(forecast["mode"], "pre-copy");
     assert!(number(&forecast, "/total_ms") > 0.0 && number(&forecast, "/wire_bytes") > 0.0);
     assert!(number(&receipt, "/blackout/total_ms") > 0.0);
@@ -105,7 +103,7 @@ fn a_forecast_leaves_the_guest_alone_and_the_move_can_follow_by_the_same_token()
 #[test]
 #[ignore = "a measurement: a busy machine makes it anything"]
 fn long_form_a_forecast_is_near_the_move_that_follows() {
-    let (forecast, receipt) = forecast_and_move(CALM, CALMLY);
+    let (forecast, receipt) = forecast_and_move();
     assert_came_true(&forecast, &receipt);
     assert_eq!(forecast["ending"], "switch");
     let sent = page_bytes(&receipt);
@@ -118,10 +116,9 @@ fn a_forecast_tells_that_memory_will_have_to_follow_the_guest() {
     if !has_post_copy() {
         return;
     }
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
+    let dir = &*temp_dir();
     // Whole pages of random content, at eighty times what the link takes.
-    let cmdline = "heartbeat=20 every=50 check=4M,rate:100,verify:1000 regs \
+    let cmdline = "heartbeat=20 every=50 check=4M,rate:100,verify:30000 \
         dirty=8M,rate:40000,entropy:100,pattern:random";
     let mut source = run(dir, "a.sock", "2", cmdline);
     report(&mut source, "check id=", "filled");
@@ -137,13 +134,12 @@ fn a_forecast_tells_that_memory_will_have_to_follow_the_guest() {
     };
     assert_eq!(forecast["ending"], "post-copy", "{forecast}");
     assert_eq!(forecast["converges"], false);
-    assert_healthy(&mut source);
+    assert_memory_intact(&mut source);
 }
 
 #[test]
 fn a_token_that_was_used_for_a_forecast_is_good_for_that_guest_only() {
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
+    let dir = &*temp_dir();
     let mut source = run_idle(dir, "a.sock", 4);
     let mut other = run_idle(dir, "b.sock", 4);
     let (mut target, to, token) = receive(dir, "token", "");
@@ -168,16 +164,11 @@ fn a_token_that_was_used_for_a_forecast_is_good_for_that_guest_only() {
 
 #[test]
 fn a_target_that_cannot_take_the_guest_says_so_to_a_forecast() {
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
-    let mut source = with_disk(dir, "a.sock", "heartbeat=20 every=50 blk=0");
+    let dir = &*temp_dir();
+    let mut source = with_disk(dir, "a.sock", "heartbeat=20 every=50 blk=0,rate:200");
     let (target, to, token) = receive(dir, "token", "--disk vda=nowhere");
     let refused = migrate(dir, &to, &token, "--forecast=1");
-    assert!(
-        !matches!(refused.code, Some(0) | None),
-        "{}",
-        refused.stderr
-    );
+    refused.assert_error();
     assert_eq!(target.end().code, refused.code);
     report(&mut source, "blk ", "lost");
     // The one that can has the disk open, and gives it back.
@@ -190,8 +181,7 @@ fn a_target_that_cannot_take_the_guest_says_so_to_a_forecast() {
 
 #[test]
 fn a_forecast_that_is_cancelled_or_makes_no_sense_changes_nothing() {
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
+    let dir = &*temp_dir();
     let mut source = run(dir, "a.sock", "1", SMALL_CHECK);
     for more in ["--forecast=0", "--forecast=3601"] {
         let refused = migrate(dir, "127.0.0.1:1", "godwit1_AAAA", more);
@@ -230,8 +220,7 @@ fn a_forecast_that_is_cancelled_or_makes_no_sense_changes_nothing() {
 
 #[test]
 fn an_urgent_migration_keeps_its_priority_at_both_ends() {
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
+    let dir = &*temp_dir();
     let mut source = run(dir, "a.sock", "1", "check=2M,rate:10,verify:10");
     report(&mut source, "check id=", "filled");
     let (target, to, token) = receive(dir, "token", "");

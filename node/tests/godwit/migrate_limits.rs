@@ -9,10 +9,10 @@ use godwit_proto::codes::ErrorCode;
 use godwit_testkit::{observed, until};
 
 use crate::moving::{
-    SMALL_CHECK, assert_healthy, assert_memory_intact, migrate, receive, receive_by, report, run,
-    run_idle, start,
+    SMALL_CHECK, assert_healthy, assert_memory_intact, migrate, move_away, receive, receive_by,
+    report, run, run_idle, start, try_move,
 };
-use crate::support::{GODWIT, Running, godwit, say_skipped};
+use crate::support::{GODWIT, Running, godwit, say_skipped, temp_dir};
 
 /// A guest that takes faults.
 fn chaotic(dir: &Path, cmdline: &str) -> Running {
@@ -21,48 +21,36 @@ fn chaotic(dir: &Path, cmdline: &str) -> Running {
 
 #[test]
 fn what_lacks_room_or_memory_says_so_at_both_ends_and_the_retry_succeeds() {
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
-    let mut source = chaotic(
-        dir,
-        "heartbeat=20 every=50 check=4M,rate:1000,verify:10000 regs",
-    );
+    let dir = &*temp_dir();
+    let mut source = chaotic(dir, SMALL_CHECK);
     assert_healthy(&mut source);
-    for (number, (inject, code)) in [
+    for (inject, code) in [
         ("target:prepare=out-of-memory", ErrorCode::Memory),
         ("target:apply-batch=out-of-memory", ErrorCode::Memory),
         ("target:restore-state=disk-full", ErrorCode::DiskIo),
         ("source:start-dirty-log=out-of-memory", ErrorCode::Memory),
         ("source:save-state=disk-full", ErrorCode::DiskIo),
-    ]
-    .into_iter()
-    .enumerate()
-    {
-        let name = format!("token{number}");
+    ] {
         let inject = format!("--inject {inject}");
         let (here, there) = match inject.contains("target:") {
             true => (String::new(), format!("--chaos {inject}")),
             false => (inject, String::new()),
         };
-        let (target, to, token) = receive(dir, &name, &there);
-        let moved = migrate(dir, "a.sock", &to, &token, &here);
+        let (target, moved) = try_move(dir, &there, &here);
         moved.assert_failure(code);
         target.end().assert_failure(code);
         assert_healthy(&mut source);
     }
-    let (mut target, to, token) = receive(dir, "token", "");
-    assert_eq!(migrate(dir, "a.sock", &to, &token, "").code, Some(0));
+    let mut target = move_away(dir);
     assert_healthy(&mut target);
 }
 
 #[test]
 fn a_process_takes_faults_only_if_it_was_started_for_them() {
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
+    let dir = &*temp_dir();
     let mut source = run(dir, "a.sock", "1", SMALL_CHECK);
-    let (target, to, token) = receive(dir, "token", "");
-    let fault = "--inject source:pause-guest=kill";
-    migrate(dir, "a.sock", &to, &token, fault).assert_failure(ErrorCode::WrongState);
+    let (target, moved) = try_move(dir, "", "--inject source:pause-guest=kill");
+    moved.assert_failure(ErrorCode::WrongState);
     assert_healthy(&mut source);
     drop(target);
     let listen = "receive --listen 127.0.0.1:0";
@@ -76,33 +64,27 @@ fn a_process_takes_faults_only_if_it_was_started_for_them() {
 
 #[test]
 fn a_guest_that_was_slowed_for_a_move_has_all_its_time_back_when_it_fails() {
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
+    let dir = &*temp_dir();
     let cmdline = "heartbeat=20 every=100 dirty=6M,rate:4000,entropy:100";
     let mut source = chaotic(dir, cmdline);
     let undisturbed = steady_rate(&mut source);
-    for (number, (fault, downtime_limit)) in [
+    for (fault, downtime_limit) in [
         // The second time, so that it is slowed already; and no blackout is short enough.
         ("source:set-throttle@2=error", "1"),
         ("source:set-throttle@2=cancel", "1"),
         // It is given up while it is slow.
         ("target:resume-guest=error", "1000"),
-    ]
-    .into_iter()
-    .enumerate()
-    {
-        let name = format!("token{number}");
+    ] {
         let inject = format!("--inject {fault}");
         let (here, there) = match fault.starts_with("source") {
             true => (&*inject, ""),
             false => ("", &*inject),
         };
-        let (target, to, token) = receive(dir, &name, &format!("--chaos {there}"));
         // A quarter of what the guest writes.
         let slow = "--mode pre-copy --bandwidth 4M --throttle-start 70";
         let options = format!("{slow} --downtime-limit {downtime_limit} {here}");
-        let moved = migrate(dir, "a.sock", &to, &token, &options);
-        assert!(!matches!(moved.code, Some(0) | None), "{}", moved.stderr);
+        let (target, moved) = try_move(dir, &format!("--chaos {there}"), &options);
+        moved.assert_error();
         let ended = target.end();
         assert_ne!(ended.code, Some(0));
         let said = source.said() + &ended.stderr;
@@ -126,8 +108,7 @@ fn steady_rate(guest: &mut Running) -> u64 {
 
 #[test]
 fn a_target_that_may_not_map_the_guest_refuses_it() {
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
+    let dir = &*temp_dir();
     let mut source = start(dir, "a.sock", "--memory 4G", SMALL_CHECK);
     let mut limited = Command::new("sh");
     // Address space, in KiB: enough for the program, not for the guest.
@@ -182,8 +163,7 @@ fn a_target_without_enough_memory_refuses_or_is_killed_and_the_guest_stays() {
     let Some(group) = Group::limited_to(48 << 20) else {
         return;
     };
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
+    let dir = &*temp_dir();
     let mut source = run_idle(dir, "a.sock", 80);
     let limited = || {
         let mut shell = Command::new("sh");
@@ -208,20 +188,17 @@ fn a_target_without_enough_memory_refuses_or_is_killed_and_the_guest_stays() {
     assert_eq!(target.end().code, None, "killed");
     assert_memory_intact(&mut source);
 
-    let (mut target, to, token) = receive(dir, "token3", "");
-    migrate(dir, "a.sock", &to, &token, "").assert_success();
+    let mut target = move_away(dir);
     assert_memory_intact(&mut target);
 }
 
 #[test]
 fn a_target_whose_disk_for_the_consoles_output_is_full_runs_the_guest_all_the_same() {
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
+    let dir = &*temp_dir();
     let mut source = run(dir, "a.sock", "1", SMALL_CHECK);
     assert_healthy(&mut source);
     // The kernel answers each write to it that the device is full.
-    let (silent, to, token) = receive(dir, "token", "--serial file:/dev/full --socket b.sock");
-    let moved = migrate(dir, "a.sock", &to, &token, "");
+    let (silent, moved) = try_move(dir, "--serial file:/dev/full --socket b.sock", "");
     moved.assert_success();
     let before = source.end();
     assert_eq!(before.code, Some(0));

@@ -1,27 +1,21 @@
 //! Guests that move to another process of the same host, which takes their memory over as it is.
 
-use std::path::Path;
 use std::process::Command;
 
 use godwit_guest::guest_process::client::Client;
 use godwit_proto::codes::ErrorCode;
 
 use crate::moving::{
-    CHECK, MEMORY_CHECK, SMALL_CHECK, assert_all_memory_intact, assert_healthy,
-    assert_memory_intact, assert_refused, migrate, move_on, page_bytes, receive, report, run,
-    with_disk,
+    BUSY_DISK, CHECK, MEMORY_CHECK, SMALL_CHECK, assert_all_memory_intact, assert_disk_intact,
+    assert_healthy, assert_memory_intact, assert_refused, move_on, page_bytes, report, run,
+    try_move, with_disk,
 };
-use crate::support::{Ended, field, say_skipped};
-
-fn migrate_locally(dir: &Path, socket: &str, to: &str, token: &str) -> Ended {
-    migrate(dir, socket, to, token, "--mode local")
-}
+use crate::support::{GODWIT, Ran, assert_grown, ran, say_skipped, temp_dir};
 
 #[test]
 fn a_guest_goes_to_another_process_and_back_without_a_page_on_the_wire() {
     for cpus in ["1", "4"] {
-        let dir = tempfile::tempdir().unwrap();
-        let dir = dir.path();
+        let dir = &*temp_dir();
         let mut guest = run(dir, "0.sock", cpus, CHECK);
         assert_healthy(&mut guest);
         for turn in 0..4 {
@@ -32,8 +26,7 @@ fn a_guest_goes_to_another_process_and_back_without_a_page_on_the_wire() {
             let sent = page_bytes(&receipt);
             assert!(sent < 1.0, "{sent} bytes of pages went over the wire");
             assert_eq!(guest.end().code, Some(0));
-            let first = target.line("heartbeat ");
-            assert!(field(&first, "time_ns") > field(&beat, "time_ns"));
+            assert_grown("time_ns", &beat, &target.line("heartbeat "));
             guest = target;
             assert_healthy(&mut guest);
         }
@@ -42,23 +35,19 @@ fn a_guest_goes_to_another_process_and_back_without_a_page_on_the_wire() {
 
 #[test]
 fn a_disk_goes_along_and_no_write_is_lost_or_repeated() {
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
-    let mut source = with_disk(dir, "a.sock", "every=50 blk=size:8M,flush:7 check=8M,cpu:0");
+    let dir = &*temp_dir();
+    let mut source = with_disk(dir, "a.sock", BUSY_DISK);
     report(&mut source, "blk writes=", "lost");
-    let (mut target, to, token) = receive(dir, "token", "");
-    migrate_locally(dir, "a.sock", &to, &token).assert_success();
+    let (mut target, moved) = try_move(dir, "", "--mode local");
+    moved.assert_success();
     assert_eq!(source.end().code, Some(0));
-    for key in ["lost", "repeated", "errors"] {
-        assert_eq!(report(&mut target, "blk writes=", key), 0);
-    }
+    assert_disk_intact(&mut target);
     assert_eq!(report(&mut target, "check id=", "wrong"), 0);
 }
 
 #[test]
 fn memory_is_handed_over_only_to_a_local_move() {
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
+    let dir = &*temp_dir();
     let mut guest = run(dir, "a.sock", "1", SMALL_CHECK);
     let client = Client::connect(&dir.join("a.sock")).unwrap();
     assert_refused(client.take_over(), ErrorCode::WrongState);
@@ -92,36 +81,32 @@ fn a_tap_goes_along_and_carries_what_was_sent_meanwhile() {
         wait
         echo carried
     "#;
-    let run = Command::new("unshare")
-        .args(["--net", "bash", "-c", script])
-        .arg(env!("CARGO_BIN_EXE_godwit"))
-        .current_dir(dir.path())
-        .output()
-        .unwrap();
-    let (stdout, stderr) = (
-        String::from_utf8_lossy(&run.stdout),
-        String::from_utf8_lossy(&run.stderr),
-    );
+    let Ran {
+        code,
+        stdout,
+        stderr,
+    } = ran(Command::new("unshare")
+        .args(["--net", "bash", "-c", script, GODWIT])
+        .current_dir(dir.path()));
     if stderr.contains("unshare failed") || stderr.contains("ip: command not found") {
         say_skipped(&format!("no network namespaces, or no `ip` here: {stderr}"));
         return;
     }
-    assert!(run.status.success(), "{stdout}{stderr}");
+    assert_eq!(code, 0, "{stdout}{stderr}");
     assert!(stdout.contains("carried"), "{stdout}{stderr}");
 }
 
 #[test]
 fn a_target_that_dies_with_the_memory_in_hand_leaves_the_guest_unharmed() {
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
+    let dir = &*temp_dir();
     let mut source = run(dir, "a.sock", "2", MEMORY_CHECK);
     assert_memory_intact(&mut source);
-    let (target, to, token) = receive(dir, "token", "--chaos --inject target:restore-state=kill");
-    let moved = migrate_locally(dir, "a.sock", &to, &token);
+    let fault = "--chaos --inject target:restore-state=kill";
+    let (target, moved) = try_move(dir, fault, "--mode local");
     assert_ne!(moved.code, Some(0), "{:?}", moved.stdout);
     assert_eq!(target.end().code, None, "killed");
     assert_all_memory_intact(&mut source);
-    let (mut target, to, token) = receive(dir, "again", "");
-    assert_eq!(migrate_locally(dir, "a.sock", &to, &token).code, Some(0));
+    let (mut target, moved) = try_move(dir, "", "--mode local");
+    moved.assert_success();
     assert_memory_intact(&mut target);
 }

@@ -13,12 +13,12 @@ use godwit_testkit::{Load, claim};
 use serde_json::Value;
 
 use crate::moving::{
-    CHECK, MEMORY_CHECK, assert_all_memory_intact, assert_disk_intact, assert_healthy,
+    MEMORY_CHECK, assert_all_memory_intact, assert_disk_intact, assert_healthy,
     assert_memory_intact, assert_refused, migrate, move_on, mover, receipt_of, receive, report,
-    request, run, until_progress, with_disk,
+    request, run, run_idle, try_move, until_progress, with_disk,
 };
 use crate::relay::Relay;
-use crate::support::{Running, field, say_skipped};
+use crate::support::{Running, assert_grown, field, say_skipped, temp_dir};
 
 /// Whether memory can follow a guest here. Says so loudly when not.
 pub(crate) fn has_post_copy() -> bool {
@@ -59,8 +59,7 @@ pub(crate) fn slow_post_copy(to: &str, token: &str, bytes_per_second: u64) -> Mi
 
 /// A guest that writes its memory in one pattern is moved in all modes, one after the other.
 fn moves_in_all_modes(options: &str, check: &str, dirty: &str) {
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
+    let dir = &*temp_dir();
     let cmdline = format!("heartbeat=20 every=50 {check} {dirty} regs");
     let mut guest = start(dir, "0.sock", options, &cmdline);
     report(&mut guest, "dirty id=", "pages");
@@ -86,11 +85,7 @@ fn moves_in_all_modes(options: &str, check: &str, dirty: &str) {
         let left = guest.end();
         assert_eq!(left.code, Some(0), "{name}: {}", left.stderr);
         guest = target;
-        let first = guest.line("heartbeat ");
-        assert!(
-            field(&first, "time_ns") > field(&beat, "time_ns"),
-            "{name}: {beat} then {first}"
-        );
+        assert_grown("time_ns", &beat, &guest.line("heartbeat "));
         assert_healthy(&mut guest);
         assert_healthy(&mut guest);
     }
@@ -179,8 +174,7 @@ fn a_disk_is_written_through_memory_that_is_not_there_yet_and_no_write_is_lost_o
     if !has_post_copy() {
         return;
     }
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
+    let dir = &*temp_dir();
     let cmdline =
         "heartbeat=20 every=50 blk=size:8M,flush:7 check=32M,rate:20000,verify:50000 regs";
     let mut guest = with_disk(dir, "0.sock", cmdline);
@@ -203,8 +197,7 @@ fn a_guest_goes_to_and_fro_many_times_in_changing_modes_unharmed() {
         return;
     }
     let times = std::env::var("GODWIT_PING_PONG").map_or(9, |times| times.parse().unwrap());
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
+    let dir = &*temp_dir();
     let mut guest = start(
         dir,
         "0.sock",
@@ -215,10 +208,7 @@ fn a_guest_goes_to_and_fro_many_times_in_changing_modes_unharmed() {
     let mut beat = 0;
     for turn in 0..times {
         let mode = ["pre-copy", "post-copy", "hybrid"][turn % 3];
-        let (here, there) = (
-            format!("{}.sock", turn % 2),
-            format!("{}.sock", (turn + 1) % 2),
-        );
+        let [here, there] = [turn, turn + 1].map(|turn| format!("{}.sock", turn % 2));
         let name = format!("token{turn}");
         let (target, to, token) = receive(dir, &name, &format!("--socket {there}"));
         let moved = migrate(dir, &here, &to, &token, &format!("--mode {mode}"));
@@ -247,10 +237,9 @@ fn a_guest_that_resets_while_its_memory_follows_starts_anew_where_it_is() {
     if !has_post_copy() {
         return;
     }
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
+    let dir = &*temp_dir();
     // Resets when 6 s have passed; its memory takes 8 s on this link.
-    let cmdline = "heartbeat=20 every=100 dirty=24M,rate:100,entropy:100 for=6000 end=reset";
+    let cmdline = "heartbeat=100 dirty=24M,rate:100,entropy:100 for=6000 end=reset";
     let mut source = run(dir, "a.sock", "2", cmdline);
     source.line("dirty id=0 cpu=1 filled=");
     let (mut target, to, token) = receive(dir, "token", "--socket b.sock");
@@ -259,8 +248,7 @@ fn a_guest_that_resets_while_its_memory_follows_starts_anew_where_it_is() {
     await_post_copy(dir, "a.sock");
     target.line("end how=reset");
     assert!(!moving.is_finished(), "its memory is there already");
-    let moved = moving.join().unwrap().unwrap();
-    assert!(moved.moved, "{}", moved.receipt);
+    receipt_of(moving, true);
     assert_eq!(source.end().code, Some(0));
     let first = target.line("godwit-payload version=");
     assert_eq!(field(&first, "cpus"), 2);
@@ -273,17 +261,13 @@ fn a_link_that_is_cut_in_post_copy_is_made_again_and_no_page_is_lost() {
     if !has_post_copy() {
         return;
     }
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
+    let dir = &*temp_dir();
     let mut source = run(dir, "a.sock", "2", MEMORY_CHECK);
     assert_memory_intact(&mut source);
     let (mut target, to, token) = receive(dir, "token", "--socket b.sock");
     let relay = Relay::start(&to);
-    let moving = mover(
-        dir,
-        "a.sock",
-        slow_post_copy(&relay.address(), &token, 8 << 20),
-    );
+    let request = slow_post_copy(&relay.address(), &token, 8 << 20);
+    let moving = mover(dir, "a.sock", request);
     await_post_copy(dir, "a.sock");
     target.line("heartbeat ");
     relay.cut();
@@ -302,8 +286,7 @@ fn a_source_that_dies_in_post_copy_takes_the_guest_with_it_and_that_is_said() {
     if !has_post_copy() {
         return;
     }
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
+    let dir = &*temp_dir();
     let mut source = run(dir, "a.sock", "2", MEMORY_CHECK);
     assert_memory_intact(&mut source);
     let (mut target, to, token) = receive(dir, "token", "--recovery-window 1");
@@ -314,11 +297,8 @@ fn a_source_that_dies_in_post_copy_takes_the_guest_with_it_and_that_is_said() {
     assert!(moving.join().unwrap().is_err());
     let ended = target.end();
     ended.assert_failure(ErrorCode::PagesLost);
-    let wrong = ended
-        .stdout
-        .iter()
-        .any(|line| line.starts_with("check wrong"));
-    assert!(!wrong, "{:#?}", ended.stdout);
+    let output = ended.stdout.join("\n");
+    assert!(!output.contains("check wrong"), "{output}");
 }
 
 #[test]
@@ -326,8 +306,7 @@ fn a_link_that_stays_cut_leaves_nobody_waiting_and_no_guest_on_either_side() {
     if !has_post_copy() {
         return;
     }
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
+    let dir = &*temp_dir();
     let mut source = run(dir, "a.sock", "2", MEMORY_CHECK);
     assert_memory_intact(&mut source);
     // Both ends keep to what the source was told.
@@ -352,23 +331,20 @@ fn when_time_is_up_the_round_under_way_is_cut_short_and_memory_follows_the_guest
     if !has_post_copy() {
         return;
     }
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
-    let mut source = run(dir, "a.sock", "1", "heartbeat=20 every=50 check=40M regs");
-    source.line("check ");
-    let (mut target, to, token) = receive(dir, "token", "");
+    let dir = &*temp_dir();
+    let _source = run_idle(dir, "a.sock", 40);
     // To send all that it writes would take ten seconds. The source gives up if the shortened round takes another five.
     let options =
         "--mode pre-copy --bandwidth 4M --compression off --timeout 5 --timeout-action post-copy";
-    let receipt = migrate(dir, "a.sock", &to, &token, options).document();
+    let (mut target, moved) = try_move(dir, "", options);
+    let receipt = moved.document();
     assert_eq!(receipt["outcome"]["result"], "completed", "{receipt}");
     let mut rounds = receipt["rounds"].as_array().unwrap().iter();
     assert!(
         rounds.any(|round| round["reason"] == "time-up"),
         "{receipt}"
     );
-    target.line("check ");
-    assert_healthy(&mut target);
+    assert_all_memory_intact(&mut target);
 }
 
 #[test]
@@ -376,10 +352,9 @@ fn a_guest_whose_memory_still_follows_is_not_changed_nor_moved_on() {
     if !has_post_copy() {
         return;
     }
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
-    let mut source = run(dir, "a.sock", "1", CHECK);
-    assert_healthy(&mut source);
+    let dir = &*temp_dir();
+    let mut source = run(dir, "a.sock", "2", MEMORY_CHECK);
+    assert_memory_intact(&mut source);
     let (mut target, to, token) = receive(dir, "token", "--socket b.sock");
     let (_third, onward, onward_token) = receive(dir, "token2", "");
     let moving = mover(dir, "a.sock", slow_post_copy(&to, &token, 16 << 20));
@@ -395,7 +370,7 @@ fn a_guest_whose_memory_still_follows_is_not_changed_nor_moved_on() {
     receipt_of(moving, true);
     client.pause().unwrap();
     client.resume().unwrap();
-    assert_healthy(&mut target);
+    assert_all_memory_intact(&mut target);
 }
 
 #[test]
@@ -403,8 +378,7 @@ fn a_guest_that_ends_while_its_memory_follows_is_not_held_up_and_its_source_goes
     if !has_post_copy() {
         return;
     }
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
+    let dir = &*temp_dir();
     let mut source = run(dir, "a.sock", "2", MEMORY_CHECK);
     assert_memory_intact(&mut source);
     let (mut target, to, token) = receive(dir, "token", "--socket b.sock");

@@ -8,7 +8,7 @@ use godwit_vmm::cpu::{Baseline, CpuProfile, HostCpu};
 use godwit_vmm::processor::{Hypervisor, ProcessorChoice};
 
 use crate::moving::{assert_healthy, migrate, move_on, receive, start};
-use crate::support::{Running, godwit, say_skipped};
+use crate::support::{Running, godwit, say_skipped, temp_dir};
 
 /// A guest that finds wrong pages and registers, and leaves a slow machine time for the rest.
 const CHECK: &str = "heartbeat=20 every=50 check=4M,rate:1000,verify:4000 regs";
@@ -32,8 +32,7 @@ fn a_guest_moves_between_kvm_and_software_when_its_profile_allows() {
     let both = Baseline::of(&[&hosts[0], &hosts[1]]).unwrap();
     let profile = CpuProfile::Baseline(both).to_string();
     for cpus in ["1", "2"] {
-        let dir = tempfile::tempdir().unwrap();
-        let dir = dir.path();
+        let dir = &*temp_dir();
         let mut guest = run_on_kvm(dir, &profile, cpus);
         assert_healthy(&mut guest);
         for (turn, processor) in ["software", "kvm", "software"].into_iter().enumerate() {
@@ -69,8 +68,7 @@ fn a_guest_that_has_seen_more_than_the_software_processor_stays_on_kvm() {
     if beyond.is_empty() {
         return say_skipped("this KVM offers no more than the emulator");
     }
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
+    let dir = &*temp_dir();
     let mut guest = run_on_kvm(dir, "host", "1");
     let (_target, address, token) = receive(dir, "token", "--processor software");
     let refused = migrate(dir, "0.sock", &address, &token, "");

@@ -9,14 +9,19 @@ use std::{fs, thread};
 use godwit_guest::guest_process::client::Client;
 use godwit_guest::guest_process::retained_memory;
 use godwit_testkit::{Load, claim, until};
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use crate::moving::{SMALL_CHECK, assert_healthy, migrate, page_bytes, receive, run, wait_for};
+use crate::demo::processes_with;
+use crate::moving::{
+    SMALL_CHECK, assert_all_memory_intact, assert_healthy, assert_memory_intact, migrate,
+    page_bytes, receive, run, wait_for,
+};
 use crate::reach::shell_succeeds;
-use crate::support::{GODWIT, Running, godwit, words};
+use crate::support::{GODWIT, Running, godwit, temp_dir, words};
 
 /// A guest that writes little of its memory, and finds every wrong page. Rewriting half of it takes a minute.
-const CALM: &str = "heartbeat=20 every=50 check=48M,rate:100,verify:100000 regs";
+const CALM: &str = "heartbeat=500 every=50 check=48M,rate:100,verify:100000";
 
 /// Moves the guest, whose memory is kept for a minute, and returns its new process and the receipt.
 fn go(dir: &Path, from: &str, to: &str) -> (Running, Value) {
@@ -45,31 +50,21 @@ fn await_keeper(receipt: &Value) {
 
 #[test]
 fn a_guest_that_goes_back_sends_only_what_changed() {
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
+    let dir = &*temp_dir();
     let mut here = run(dir, "here.sock", "2", CALM);
-    assert_healthy(&mut here);
+    assert_memory_intact(&mut here);
     let (mut there, first) = go(dir, "here.sock", "there.sock");
     await_keeper(&first);
-    assert_healthy(&mut there);
+    assert_all_memory_intact(&mut there);
     let (mut back, second) = go(dir, "there.sock", "back.sock");
-    assert_healthy(&mut back);
+    assert_all_memory_intact(&mut back);
     await_keeper(&second);
-    assert!(
-        page_bytes(&second) < 0.5 * page_bytes(&first),
-        "{} bytes there, {} back",
-        page_bytes(&first),
-        page_bytes(&second)
-    );
+    let half = 0.5 * page_bytes(&first);
+    assert!(page_bytes(&second) < half, "{first} then {second}");
     // And once more: what was kept at the other end is as good.
     let (mut again, third) = go(dir, "back.sock", "again.sock");
-    assert_healthy(&mut again);
-    assert!(
-        page_bytes(&third) < 0.5 * page_bytes(&first),
-        "{} bytes, then {}",
-        page_bytes(&first),
-        page_bytes(&third)
-    );
+    assert_all_memory_intact(&mut again);
+    assert!(page_bytes(&third) < half, "{first} then {third}");
     await_keeper(&third);
     forget(&third);
     again.quit();
@@ -77,17 +72,16 @@ fn a_guest_that_goes_back_sends_only_what_changed() {
 
 #[test]
 fn a_guest_whose_memory_is_not_kept_any_more_goes_back_whole() {
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
+    let dir = &*temp_dir();
     let mut here = run(dir, "here.sock", "1", CALM);
-    assert_healthy(&mut here);
+    assert_memory_intact(&mut here);
     let (mut there, first) = go(dir, "here.sock", "there.sock");
     await_keeper(&first);
     forget(&first);
     await_no_keeper(&first);
-    assert_healthy(&mut there);
+    assert_all_memory_intact(&mut there);
     let (mut back, second) = go(dir, "there.sock", "back.sock");
-    assert_healthy(&mut back);
+    assert_all_memory_intact(&mut back);
     assert!(page_bytes(&second) > 0.5 * page_bytes(&first));
     await_keeper(&second);
     forget(&second);
@@ -95,16 +89,9 @@ fn a_guest_whose_memory_is_not_kept_any_more_goes_back_whole() {
 }
 
 /// The ids of the processes that keep what was left by the migration of `receipt`.
-fn keepers(receipt: &Value) -> Vec<String> {
+fn keepers(receipt: &Value) -> Vec<Pid> {
     let left_by = receipt["migration"].as_str().unwrap();
-    let is_keeper = |pid: &String| {
-        let words = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-        let words = String::from_utf8_lossy(&words).into_owned();
-        words.contains("keep-memory") && words.contains(left_by)
-    };
-    let entries = fs::read_dir("/proc").unwrap();
-    let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
-    names.filter(is_keeper).collect()
+    processes_with(&["keep-memory", left_by])
 }
 
 fn await_no_keeper(receipt: &Value) {
@@ -114,17 +101,15 @@ fn await_no_keeper(receipt: &Value) {
 fn kill_keeper(receipt: &Value) {
     let keepers = keepers(receipt);
     assert_eq!(keepers.len(), 1, "{keepers:?}");
-    let killed = Command::new("kill").args(["-KILL", &keepers[0]]).status();
-    assert!(killed.unwrap().success());
+    kill_process(keepers[0], Signal::KILL).unwrap();
     await_no_keeper(receipt);
 }
 
 #[test]
 fn a_keeper_that_dies_while_it_hands_memory_over_costs_the_guest_only_the_short_way() {
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
+    let dir = &*temp_dir();
     let mut here = run(dir, "here.sock", "1", CALM);
-    assert_healthy(&mut here);
+    assert_memory_intact(&mut here);
     let (mut there, first) = go(dir, "here.sock", "there.sock");
     await_keeper(&first);
     kill_keeper(&first);
@@ -136,10 +121,10 @@ fn a_keeper_that_dies_while_it_hands_memory_over_costs_the_guest_only_the_short_
         let (mut stream, _) = listener.accept().unwrap();
         stream.read(&mut [0; 1]).unwrap()
     });
-    assert_healthy(&mut there);
+    assert_all_memory_intact(&mut there);
     let (mut back, second) = go(dir, "there.sock", "back.sock");
     assert_eq!(dying.join().unwrap(), 1, "it was asked");
-    assert_healthy(&mut back);
+    assert_all_memory_intact(&mut back);
     assert!(page_bytes(&second) > 0.5 * page_bytes(&first));
     await_keeper(&second);
     forget(&second);
@@ -150,8 +135,7 @@ fn a_keeper_that_dies_while_it_hands_memory_over_costs_the_guest_only_the_short_
 #[test]
 fn memory_that_is_not_kept_as_asked_is_told_to_who_asked() {
     claim(Load::VM);
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
+    let dir = &*temp_dir();
     let run = format!("run --socket a.sock --memory 64M --cmdline '{SMALL_CHECK}'");
     for (turn, more) in ["--json", ""].into_iter().enumerate() {
         // A keeper has no place for its socket: the file system is full, or not there where none can be mounted.
@@ -191,9 +175,8 @@ fn a_guest_that_was_restored_lazily_is_moved_with_all_its_memory() {
     if !crate::migrate_modes::has_post_copy() {
         return;
     }
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
-    let mut guest = run(dir, "a.sock", "2", CALM);
+    let dir = &*temp_dir();
+    let mut guest = run(dir, "a.sock", "2", &format!("{CALM} regs"));
     assert_healthy(&mut guest);
     let snapshot = dir.join("snapshot");
     godwit(dir, "vmm-ctl --socket a.sock snapshot snapshot").assert_success();

@@ -7,14 +7,13 @@ use godwit_proto::migrate::{Mode, Terms};
 use godwit_testkit::{Load, claim};
 
 use crate::moving::{launch, mover, receipt_of, receive, report, request, until_progress};
-use crate::support::field;
+use crate::support::{field, temp_dir};
 
 /// Starts a guest whose second vCPU writes more than the link takes, moves it until it is slowed by 95 %,
 /// and returns the median of the gaps that its first vCPU, which writes next to nothing, sees in its clock.
 fn gap_of_the_idle_vcpu(dirty_log: &str) -> Duration {
     claim(Load::BUSY);
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
+    let dir = &*temp_dir();
     let cmdline = "heartbeat=300 tick=1000 every=100 dirty=2M,cpu:1,rate:5000,entropy:100";
     let options = format!("--memory 64M --cpus 2 --dirty-log {dirty_log}");
     let mut source = launch(dir, "a.sock", &options, cmdline);

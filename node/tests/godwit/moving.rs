@@ -18,7 +18,11 @@ pub(crate) const CHECK: &str = "heartbeat=20 every=50 check=48M,rate:20000,verif
 pub(crate) const SMALL_CHECK: &str = "heartbeat=20 every=50 check=4M,rate:1000,verify:20000 regs";
 
 /// As much memory as [`CHECK`] without a vCPU that spins, for tests that wait for a link or a timeout.
-pub(crate) const MEMORY_CHECK: &str = "heartbeat=20 every=50 check=48M,rate:500,verify:30000";
+pub(crate) const MEMORY_CHECK: &str = "heartbeat=100 every=50 check=48M,rate:500,verify:30000";
+
+/// Keeps requests to its disk in flight all the time, and checks its memory on the other vCPU.
+pub(crate) const BUSY_DISK: &str =
+    "every=50 blk=size:8M,flush:7 check=8M,cpu:0,rate:5000,verify:20000";
 
 /// The number `key` of the next line that begins with `start` and has it.
 pub(crate) fn report(guest: &mut Running, start: &str, key: &str) -> u64 {
@@ -44,7 +48,7 @@ pub(crate) fn run_with_chaos(dir: &Path, socket: &str, cmdline: &str) -> Running
 /// A guest whose vCPU mostly sleeps, for tests that wait for a timeout. It checks `mib` of its 128 MiB, and no registers.
 pub(crate) fn run_idle(dir: &Path, socket: &str, mib: u32) -> Running {
     claim(Load::IDLE_VM);
-    let cmdline = format!("heartbeat=20 tick=10000 every=50 check={mib}M,rate:500,verify:30000");
+    let cmdline = format!("heartbeat=500 tick=10000 every=50 check={mib}M,rate:500,verify:30000");
     let mut guest = launch(dir, socket, "--memory 128M", &cmdline);
     report(&mut guest, "check id=", "wrong");
     guest
@@ -52,7 +56,8 @@ pub(crate) fn run_idle(dir: &Path, socket: &str, mib: u32) -> Running {
 
 /// A guest with these options of `godwit run`.
 pub(crate) fn start(dir: &Path, socket: &str, options: &str, cmdline: &str) -> Running {
-    claim(Load::VM);
+    let is_busy = cmdline.contains("regs") || cmdline.contains("dirty=");
+    claim(if is_busy { Load::VM } else { Load::IDLE_VM });
     launch(dir, socket, options, cmdline)
 }
 
@@ -94,6 +99,27 @@ pub(crate) fn migrate(dir: &Path, socket: &str, to: &str, token: &str, options: 
     godwit(dir, &format!("{migrate} {options}"))
 }
 
+/// Migrates the guest at `a.sock` to a new process, with options for both ends. Returns that process and the result.
+pub(crate) fn try_move(dir: &Path, receive_options: &str, options: &str) -> (Running, Ended) {
+    let _ = std::fs::remove_file(dir.join("token"));
+    let (target, to, token) = receive(dir, "token", receive_options);
+    (target, migrate(dir, "a.sock", &to, &token, options))
+}
+
+/// As [`try_move`], for a migration without options that must succeed.
+#[track_caller]
+pub(crate) fn move_away(dir: &Path) -> Running {
+    let (target, moved) = try_move(dir, "", "");
+    moved.assert_success();
+    target
+}
+
+/// As [`receive`], for a process with the socket of the turn after `turn`.
+pub(crate) fn receive_next(dir: &Path, turn: usize, more: &str) -> (Running, String, String) {
+    let options = format!("--socket {}.sock {more}", turn + 1);
+    receive(dir, &format!("token{turn}"), &options)
+}
+
 /// Migrates the guest at `TURN.sock` to a new process at the next turn's socket. Returns that process and the receipt.
 #[track_caller]
 pub(crate) fn move_on(
@@ -103,8 +129,7 @@ pub(crate) fn move_on(
     migrate_options: &str,
 ) -> (Running, Value) {
     println!("turn {turn}: {receive_options} {migrate_options}");
-    let options = format!("--socket {}.sock {receive_options}", turn + 1);
-    let (target, to, token) = receive(dir, &format!("token{turn}"), &options);
+    let (target, to, token) = receive_next(dir, turn, receive_options);
     let moved = migrate(dir, &format!("{turn}.sock"), &to, &token, migrate_options);
     (target, moved.document())
 }
@@ -164,7 +189,8 @@ pub(crate) fn with_disk(dir: &Path, socket: &str, cmdline: &str) -> Running {
         .unwrap()
         .set_len(64 << 20)
         .unwrap();
-    start(dir, socket, "--memory 64M --cpus 2 --disk disk", cmdline)
+    claim(Load::VM);
+    launch(dir, socket, "--memory 64M --cpus 2 --disk disk", cmdline)
 }
 
 /// A move so slow that it is under way until something is done about it.

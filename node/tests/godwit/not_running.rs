@@ -7,7 +7,7 @@ use godwit_proto::codes::ErrorCode;
 use godwit_testkit::{observed, until};
 use rustix::process::Signal;
 
-use crate::support::{Ended, Running, assert_contains, godwit};
+use crate::support::{Ended, Running, assert_contains, godwit, temp_dir};
 
 pub const NODE: &str = "node --data-dir data --socket socket";
 
@@ -28,8 +28,7 @@ pub fn until_it_answers(dir: &Path, daemon: &Running) {
 
 #[test]
 fn an_address_that_is_taken_is_an_error_at_once_and_every_command_says_so() {
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
+    let dir = &*temp_dir();
     let taken = UdpSocket::bind("127.0.0.1:0").unwrap();
     make_node(dir, &taken.local_addr().unwrap().to_string());
     let ended = godwit(dir, NODE);
@@ -42,8 +41,7 @@ fn an_address_that_is_taken_is_an_error_at_once_and_every_command_says_so() {
 
 #[test]
 fn an_address_that_the_machine_does_not_have_yet_is_waited_for_until_a_signal() {
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
+    let dir = &*temp_dir();
     // RFC 5737: for documentation, on no machine.
     make_node(dir, "192.0.2.1:7400");
     let daemon = Running::start(dir, NODE);

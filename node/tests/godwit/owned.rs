@@ -30,7 +30,7 @@ const MOVE: MigrationId = MigrationId::from_bytes([3; 16]);
 
 fn spec() -> GuestSpec {
     let mut spec = GuestSpec::new("owned", 64 << 20);
-    spec.boot.cmdline = Some("heartbeat=20 check=16M,rate:2000,verify:10000".into());
+    spec.boot.cmdline = Some("heartbeat=100 tick=10000 check=16M,rate:2000,verify:10000".into());
     spec
 }
 
@@ -117,10 +117,10 @@ fn parting(source: &mut Client) -> Parting {
 /// Waits until a migration has ended with the guest at its source, for this reason.
 #[track_caller]
 fn until_kept(source: &mut Client, reason: &str) {
-    until(
-        source,
-        |source| matches!(parting(source), Parting::Kept(error) if error.to_string().contains(reason)),
-    );
+    // The end of an earlier migration may still be reported.
+    let is_kept =
+        |parting| matches!(parting, Parting::Kept(error) if error.to_string().contains(reason));
+    until(source, |source| is_kept(parting(source)));
 }
 
 /// A process that awaits the guest under epoch 6: where, and with which token.

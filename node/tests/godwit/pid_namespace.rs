@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use crate::not_running::{NODE, make_node, until_it_answers};
-use crate::support::{GODWIT, Running, say_skipped, words};
+use crate::support::{GODWIT, Running, say_skipped, temp_dir, words};
 
 /// Starts `program` in a new PID namespace, which ends with the returned command's process.
 pub fn inside(program: &str) -> Command {
@@ -26,8 +26,7 @@ fn a_daemon_runs_in_a_session_that_was_started_outside() {
     if !is_possible() {
         return;
     }
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
+    let dir = &*temp_dir();
     make_node(dir, "127.0.0.1:0");
     let daemon = Running::spawn(dir, inside(GODWIT).args(words(NODE)));
     until_it_answers(dir, &daemon);
@@ -38,8 +37,7 @@ fn doctor_asks_a_daemon_that_runs_outside() {
     if !is_possible() {
         return;
     }
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
+    let dir = &*temp_dir();
     make_node(dir, "127.0.0.1:0");
     let daemon = Running::start(dir, NODE);
     until_it_answers(dir, &daemon);

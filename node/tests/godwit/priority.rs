@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::not_running::{NODE, make_node, until_it_answers};
-use crate::support::{GODWIT, Running, say_skipped, words};
+use crate::support::{GODWIT, Running, say_skipped, temp_dir, words};
 
 /// The priority of a process's session, on a kernel that shares the processors by session.
 fn nice_of_session(process: &str) -> Option<i32> {
@@ -23,8 +23,7 @@ fn at_usual_priority() -> Command {
 
 /// The priority of the session of a daemon that `starter` has started.
 fn started_by(starter: &[&str]) -> Option<i32> {
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
+    let dir = &*temp_dir();
     make_node(dir, "127.0.0.1:0");
     let mut command = at_usual_priority();
     let daemon = Running::spawn(dir, command.args(starter).arg(GODWIT).args(words(NODE)));

@@ -22,6 +22,10 @@ pub(crate) fn open_to_others(dir: &Path) -> Vec<PathBuf> {
     found
 }
 
+pub(crate) fn mode(path: &Path) -> u32 {
+    path.metadata().unwrap().permissions().mode() & 0o777
+}
+
 /// How much of a process the kernel would write down if it crashed: what soft limit it has.
 pub(crate) fn core_limit(pid: i32) -> String {
     let limits = std::fs::read_to_string(format!("/proc/{pid}/limits")).unwrap();

@@ -34,6 +34,13 @@ fn exit_code(mut process: GuestProcess) -> Option<i32> {
     status.expect("it is our child").code()
 }
 
+/// The serial console, and what has been received on it.
+fn console(process: &GuestProcess) -> (UnixStream, Vec<u8>) {
+    let client = process.client().unwrap();
+    let console = client.attach_console(ConsoleKind::Serial).unwrap();
+    (console.stream, console.received)
+}
+
 /// The next heartbeat on a console.
 fn heartbeat(stream: &mut UnixStream, text: &mut Vec<u8>) -> String {
     stream.set_read_timeout(Some(PATIENCE)).unwrap();
@@ -132,13 +139,8 @@ fn a_restored_guest_continues_its_heartbeat() {
     let process_a = process(dir.path());
     let mut client = process_a.client().unwrap();
     client.create(&spec()).unwrap();
-    let console = process_a
-        .client()
-        .unwrap()
-        .attach_console(ConsoleKind::Serial)
-        .unwrap();
+    let (mut stream, mut text) = console(&process_a);
     client.start().unwrap();
-    let (mut stream, mut text) = (console.stream, console.received);
     heartbeat(&mut stream, &mut text);
     heartbeat(&mut stream, &mut text);
     client.pause().unwrap();
@@ -160,13 +162,8 @@ fn a_restored_guest_continues_its_heartbeat() {
     let process_b = process(other.path());
     let mut client = process_b.client().unwrap();
     client.restore(&snap, true, Overrides::default()).unwrap();
-    let console = process_b
-        .client()
-        .unwrap()
-        .attach_console(ConsoleKind::Serial)
-        .unwrap();
+    let (mut stream, mut text) = console(&process_b);
     client.resume().unwrap();
-    let (mut stream, mut text) = (console.stream, console.received);
     let first = heartbeat(&mut stream, &mut text);
     let second = heartbeat(&mut stream, &mut text);
     assert_eq!(

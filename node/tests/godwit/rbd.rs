@@ -158,25 +158,19 @@ fn an_rbd_image_has_one_writer_and_no_unsafe_options() {
     let dir = tempfile::tempdir().unwrap();
     let ceph = Ceph::start(dir.path()).unwrap();
     let client = client_of(&ceph, dir.path());
+    let run = |line: &str| ceph.run(line).unwrap();
     let rejected = |token, reason: &str| {
         let error = Disk::attach(&client, token, |_| ()).err().expect(reason);
         assert!(error.to_string().contains(reason), "{error}");
     };
     // No image would open if this took effect.
-    ceph.run("ceph config set client rbd_plugins absent")
-        .unwrap();
+    run("ceph config set client rbd_plugins absent");
     rejected(1, "does not exist");
 
     let first = Disk::attach(&client, 1, |options| options.is_blank = true).unwrap();
     first.file.write_all_at(b"data", 0).unwrap();
-    let punch = |offset, length| {
-        fallocate(
-            &first.file,
-            FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE,
-            offset,
-            length,
-        )
-    };
+    let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+    let punch = |offset, length| fallocate(&first.file, hole, offset, length);
     punch(1, 2).unwrap();
     assert!(punch(0, SIZE).is_err() && punch(SIZE, 512).is_err());
     assert!(first.file.write_all_at(b"x", SIZE).is_err());
@@ -189,8 +183,8 @@ fn an_rbd_image_has_one_writer_and_no_unsafe_options() {
 
     let reader = Disk::attach(&client, 3, |options| options.read_only = true).unwrap();
     first.assert_fenced("fenced");
-    let entry = ceph.run("ceph osd blocklist ls").unwrap();
-    let next_month = ceph.run("date -I -d +30days").unwrap();
+    let entry = run("ceph osd blocklist ls");
+    let next_month = run("date -I -d +30days");
     assert!(entry.split(' ').nth(1) > Some(&next_month), "{entry}");
     target.assert_fenced("newer instance");
     rejected(2, "newer instance");
@@ -199,15 +193,13 @@ fn an_rbd_image_has_one_writer_and_no_unsafe_options() {
     drop(reader);
     rejected(2, "newer instance");
 
-    ceph.run("ceph config rm client rbd_plugins").unwrap();
-    ceph.run("rbd config pool set rbd rbd_cache true").unwrap();
+    run("ceph config rm client rbd_plugins");
+    run("rbd config pool set rbd rbd_cache true");
     rejected(4, "pool overrides rbd_cache");
-    ceph.run("rbd config pool remove rbd rbd_cache").unwrap();
-    ceph.run("rbd config image set disk rbd_persistent_cache_mode ssd")
-        .unwrap();
+    run("rbd config pool remove rbd rbd_cache");
+    run("rbd config image set disk rbd_persistent_cache_mode ssd");
     rejected(4, "image overrides rbd_persistent_cache_mode");
-    ceph.run("rbd config image set disk rbd_plugins pwl_cache")
-        .unwrap();
+    run("rbd config image set disk rbd_plugins pwl_cache");
     rejected(4, "rbd config image remove");
 
     // The source is deleted, so an attempt to open it would fail with a different error.
@@ -219,9 +211,8 @@ fn an_rbd_image_has_one_writer_and_no_unsafe_options() {
         &[&spec.to_string()],
     )
     .unwrap();
-    ceph.run("rbd snap create imported@base").unwrap();
-    ceph.run("rbd clone --rbd-default-clone-format 2 imported@base child")
-        .unwrap();
+    run("rbd snap create imported@base");
+    run("rbd clone --rbd-default-clone-format 2 imported@base child");
     fs::remove_file(source).unwrap();
     for error in [
         Disk::attach(&client, 4, |options| options.image = "imported".into()).err(),

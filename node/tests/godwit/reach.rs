@@ -7,7 +7,7 @@ use std::time::Duration;
 use godwit_testkit::{Load, claim, in_own_process_under, until};
 
 use crate::moving::{launch, move_on};
-use crate::support::{field, say_skipped, succeed};
+use crate::support::{field, say_skipped, succeed, temp_dir};
 
 const MAC: &str = "02:00:00:00:00:66";
 
@@ -22,6 +22,15 @@ pub(crate) fn in_own_namespaces() -> bool {
     let is_inside = in_own_process_under(&["unshare", "-nm"]);
     if is_inside {
         shell("ip link set lo up");
+    }
+    is_inside
+}
+
+/// As [`in_own_namespaces`], followed by [`make_bridge`].
+pub(crate) fn in_own_namespaces_with_bridge() -> bool {
+    let is_inside = in_own_namespaces();
+    if is_inside {
+        make_bridge();
     }
     is_inside
 }
@@ -78,8 +87,7 @@ fn a_moved_guest_is_reached_where_it_is_and_the_receipt_tells_when_it_was_heard(
         return;
     }
     make_bridge_with_taps("");
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
+    let dir = &*temp_dir();
     let options = format!("--memory 64M --net tap=gwa,mac={MAC}");
     let mut guest = launch(dir, "0.sock", &options, "net=ip:10.66.0.2/24 heartbeat=100");
     guest.line("net ip=");
@@ -108,8 +116,7 @@ fn a_moved_guest_is_reached_where_it_is_and_the_receipt_tells_when_it_was_heard(
 
 #[test]
 fn the_receipt_of_a_guest_without_a_network_does_not_pretend_to_know() {
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
+    let dir = &*temp_dir();
     let mut guest = launch(dir, "0.sock", "--memory 64M", "heartbeat=100");
     guest.line("heartbeat ");
     let (mut guest, receipt) = move_on(dir, 0, "", "");

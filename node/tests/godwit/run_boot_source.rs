@@ -8,7 +8,7 @@ use std::process::Command;
 use crate::moving::wait_for;
 use crate::reach::{in_own_namespaces, shell};
 use crate::run_image::image;
-use crate::support::{Running, godwit, say_skipped};
+use crate::support::{Running, godwit, say_skipped, temp_dir};
 
 /// Where Godwit looks for firmware first.
 pub const OVMF: &str = "/usr/share/OVMF/OVMF_CODE_4M.fd";
@@ -78,8 +78,7 @@ fn a_disk_without_a_readable_kernel_boots_with_firmware_also_after_a_restore() {
     if !in_own_namespaces() {
         return;
     }
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
+    let dir = &*temp_dir();
     let Some(disk) = uefi_disk_and_firmware(dir) else {
         return;
     };

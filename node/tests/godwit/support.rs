@@ -1,9 +1,12 @@
 //! Starting the program and reading what it says. Nothing outlives its test.
 
+use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
+use std::ops::Deref;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::Path;
-use std::process::{Child, ChildStdin, Command, ExitStatus, Stdio};
+use std::process::{Child, ChildStdin, Command, ExitStatus, Output, Stdio};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, channel};
 use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
@@ -70,6 +73,116 @@ pub fn assert_contains(text: &str, part: &str) {
     assert!(text.contains(part), "{part:?} is not in {text}");
 }
 
+#[track_caller]
+pub fn assert_contains_all(text: &str, parts: &[&str]) {
+    for part in parts {
+        assert_contains(text, part);
+    }
+}
+
+#[track_caller]
+pub fn assert_starts(text: &str, start: &str) {
+    assert!(text.starts_with(start), "{text} lacks the start {start:?}");
+}
+
+/// A new directory, which is removed when this is dropped.
+pub fn temp_dir() -> impl Deref<Target = Path> {
+    struct Dir(tempfile::TempDir);
+    impl Deref for Dir {
+        type Target = Path;
+
+        fn deref(&self) -> &Path {
+            self.0.path()
+        }
+    }
+    Dir(tempfile::tempdir().unwrap())
+}
+
+/// The exit code and the unfiltered output of a command.
+#[derive(Debug)]
+pub struct Ran {
+    pub code: i32,
+    pub stdout: String,
+    pub stderr: String,
+}
+
+impl Ran {
+    pub fn of(output: Output) -> Self {
+        let text = |bytes| String::from_utf8(bytes).unwrap();
+        Self {
+            code: output.status.code().unwrap(),
+            stdout: text(output.stdout),
+            stderr: text(output.stderr),
+        }
+    }
+
+    #[track_caller]
+    pub fn assert_success(&self) {
+        assert_eq!(self.code, 0, "{self:?}");
+    }
+
+    /// Checks the exit code, and that `part` is on stderr.
+    #[track_caller]
+    pub fn assert_ended(&self, code: i32, part: &str) {
+        assert!(self.code == code && self.stderr.contains(part), "{self:?}");
+    }
+}
+
+/// Runs a command to its end.
+pub fn ran(command: &mut Command) -> Ran {
+    Ran::of(command.output().unwrap())
+}
+
+/// A thread that is told to stop, and joined, when this is dropped.
+pub struct Background<T = ()> {
+    is_over: Arc<AtomicBool>,
+    thread: Option<JoinHandle<T>>,
+}
+
+impl<T: Send + 'static> Background<T> {
+    /// `work` must return soon after its argument is set.
+    pub fn start(work: impl FnOnce(&AtomicBool) -> T + Send + 'static) -> Self {
+        let is_over = Arc::new(AtomicBool::new(false));
+        let flag = is_over.clone();
+        let thread = Some(thread::spawn(move || work(&flag)));
+        Self { is_over, thread }
+    }
+
+    pub fn end(mut self) -> T {
+        self.is_over.store(true, Ordering::SeqCst);
+        self.thread.take().unwrap().join().unwrap()
+    }
+}
+
+impl<T> Drop for Background<T> {
+    fn drop(&mut self) {
+        self.is_over.store(true, Ordering::SeqCst);
+        let _ = self.thread.take().map(JoinHandle::join);
+    }
+}
+
+/// Works through `items` on `count` threads, each of which has its own state.
+pub fn in_lanes<S: Default, T: Sync>(count: usize, items: &[T], work: impl Fn(&mut S, &T) + Sync) {
+    let next = AtomicUsize::new(0);
+    let lane = || {
+        let mut state = S::default();
+        while let Some(item) = items.get(next.fetch_add(1, Ordering::Relaxed)) {
+            work(&mut state, item);
+        }
+    };
+    thread::scope(|scope| (0..count).for_each(|_| drop(scope.spawn(lane))));
+}
+
+/// A process that is killed when this is dropped.
+pub struct KillOnDrop(pub Child);
+
+impl Drop for KillOnDrop {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
 /// How a program ended.
 #[derive(Debug)]
 pub struct Ended {
@@ -90,6 +203,12 @@ impl Ended {
         assert_eq!(self.code, expected, "{code:?}: {}", self.stderr);
     }
 
+    /// Checks that it has exited by itself, with any error.
+    #[track_caller]
+    pub fn assert_error(&self) {
+        assert!(!matches!(self.code, Some(0) | None), "{}", self.stderr);
+    }
+
     /// The JSON document that a successful command has printed last.
     #[track_caller]
     pub fn document(&self) -> Value {
@@ -100,7 +219,7 @@ impl Ended {
 
 /// A running program, killed when dropped.
 pub struct Running {
-    child: Child,
+    child: KillOnDrop,
     stdin: Option<ChildStdin>,
     lines: Receiver<String>,
     seen: Vec<String>,
@@ -146,7 +265,7 @@ impl Running {
         };
         Self {
             stdin: child.stdin.take(),
-            child,
+            child: KillOnDrop(child),
             lines,
             seen: Vec::new(),
             stderr: said,
@@ -155,11 +274,11 @@ impl Running {
     }
 
     pub fn pid(&self) -> i32 {
-        self.child.id() as i32
+        self.child.0.id() as i32
     }
 
     pub fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(&self.child), signal).unwrap();
+        kill_process(Pid::from_child(&self.child.0), signal).unwrap();
     }
 
     /// Types at it.
@@ -226,7 +345,7 @@ impl Running {
 
     /// Whether it has ended.
     pub fn is_over(&mut self) -> bool {
-        self.child.try_wait().unwrap().is_some()
+        self.child.0.try_wait().unwrap().is_some()
     }
 
     /// The lines of stdout that were looked at.
@@ -250,7 +369,7 @@ impl Running {
 
     pub fn end_within(mut self, limit: Duration) -> Ended {
         let status = until_within(limit, "the program exits", || {
-            let status = self.child.try_wait().unwrap();
+            let status = self.child.0.try_wait().unwrap();
             status.ok_or_else(|| format!("{:?}\n{}", self.seen.last(), self.said()))
         });
         self.stderr_reader.take().unwrap().join().unwrap();
@@ -261,13 +380,6 @@ impl Running {
             stdout: std::mem::take(&mut self.seen),
             stderr,
         }
-    }
-}
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 
@@ -296,10 +408,27 @@ pub fn field(line: &str, name: &str) -> u64 {
         .unwrap_or_else(|| panic!("no {name} in {line:?}"))
 }
 
+/// Checks that a [`field`] is larger in the later of two lines.
+#[track_caller]
+pub fn assert_grown(name: &str, earlier: &str, later: &str) {
+    let has_grown = field(later, name) > field(earlier, name);
+    assert!(has_grown, "{name}: {earlier} then {later}");
+}
+
+/// The content of a JSON string.
+#[track_caller]
+pub fn string(value: &Value) -> String {
+    value.as_str().unwrap().to_owned()
+}
+
 /// The items of a list.
 #[track_caller]
 pub fn items(list: &Value) -> &[Value] {
     list["items"].as_array().unwrap()
+}
+
+pub fn open_for_writing(file: &Path) -> File {
+    File::options().write(true).open(file).unwrap()
 }
 
 /// The names in a directory, in order.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use godwit_chaos::canary::Canaries;
 use godwit_chaos::journal::Journal;
 use godwit_chaos::observer::Observer;
-use godwit_lab::processes::Role;
+use godwit_lab::processes::{Process, Role};
 use godwit_lab::{Lab, Options};
 use godwit_proto::api::{
     CreateGuest, CreateVolume, Failover, Guest, NewDisk, StandbyCondition, Volume,
@@ -33,6 +33,7 @@ fn a_standby_continues_the_memory_and_disk_of_a_frozen_primary() {
     let _observer = Observer::start(lab.data_dirs(), canaries.clone());
     let (api, id) = (lab.api(0), create(&lab));
     let mut frozen = Vec::new();
+    let signal = |all: &[Process], signal| all.iter().for_each(|one| one.signal(signal));
     let mut frozen_with = None;
     let taken_over = lab.until("a standby has taken over and replies", |lab| {
         lab.sleep(POLL)?;
@@ -48,20 +49,14 @@ fn a_standby_continues_the_memory_and_disk_of_a_frozen_primary() {
         if frozen_with.is_none() && is_ready {
             frozen = lab.processes(usize::from(vm.node.unwrap().name == "b"));
             frozen.retain(|process| process.role == Role::Vm);
-            frozen
-                .iter()
-                .for_each(|process| process.signal(Signal::STOP));
+            signal(&frozen, Signal::STOP);
             frozen_with = Some(standby);
         } else if frozen_with.take_if(|armed| *armed != standby).is_some() {
-            frozen
-                .drain(..)
-                .for_each(|process| process.signal(Signal::CONT));
+            signal(&std::mem::take(&mut frozen), Signal::CONT);
         }
         Ok(None)
     });
-    frozen
-        .iter()
-        .for_each(|process| process.signal(Signal::CONT));
+    signal(&frozen, Signal::CONT);
     let wanted = taken_over.unwrap().count + 5;
     let more = lab.until("the VM keeps replying", |_| {
         Ok((canaries.replies(&id).count >= wanted).then_some(()))

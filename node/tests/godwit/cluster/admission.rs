@@ -6,11 +6,12 @@ use serde_json::Value;
 
 use super::sites::Site;
 use super::{Cluster, NAMES};
+use crate::support::assert_contains_all;
 
 impl Cluster {
     /// The machines that were admitted and have not joined, as a node says.
     fn not_joined(&self, ask: usize) -> Vec<Value> {
-        let status = self.ask(ask, "cluster status").document;
+        let status = self.status(ask);
         let admitted = status["admitted"].as_array();
         admitted.cloned().unwrap_or_default()
     }
@@ -21,8 +22,7 @@ fn a_machine_that_was_admitted_is_listed_until_it_joins_or_is_removed() {
     let mut cluster = Cluster::of(1);
     assert_eq!(cluster.not_joined(0), [] as [Value; 0]);
     let new = cluster.add(Site::shared());
-    let joined = cluster.join(new, &cluster.token());
-    assert!(joined.status.success(), "{joined:?}");
+    cluster.join(new, &cluster.token()).assert_success();
     let [machine] = &cluster.not_joined(0)[..] else {
         panic!("{:?}", cluster.not_joined(0))
     };
@@ -41,16 +41,12 @@ fn a_machine_that_was_admitted_is_listed_until_it_joins_or_is_removed() {
     });
     cluster.refused(new, "node list", 77);
     let log = cluster.log(new);
-    assert!(
-        log.contains("never joined") && log.contains("join it as a new node"),
-        "{log}"
-    );
+    assert_contains_all(&log, &["never joined", "join it as a new node"]);
 
     // With another token, and nothing of before, it becomes a member.
     cluster.kill(new);
     fs::remove_dir_all(&cluster.nodes[new].dir).unwrap();
-    let joined = cluster.join(new, &cluster.token());
-    assert!(joined.status.success(), "{joined:?}");
+    cluster.join(new, &cluster.token()).assert_success();
     assert_eq!(cluster.not_joined(0).len(), 1);
     cluster.start(new);
     cluster.until("it is a member", |cluster| cluster.listed(0).len() == 2);
@@ -65,14 +61,12 @@ fn without_a_majority_no_machine_is_admitted_and_its_token_stays_good() {
     cluster.kill(1);
     cluster.kill(2);
     let refused = cluster.join(new, &token);
-    assert_eq!(refused.status.code(), Some(71), "{refused:?}");
-    let said = String::from_utf8(refused.stderr).unwrap();
-    assert!(said.contains("the token is still valid"), "{said}");
+    refused.assert_ended(71, "the token is still valid");
     cluster.start(1);
     let id = cluster.until("it is admitted", |cluster| {
         let joined = cluster.join(new, &token);
         let machines = cluster.not_joined(0);
-        joined.status.success().then(|| {
+        (joined.code == 0).then(|| {
             // It is one machine, however often it asked.
             assert_eq!(machines.len(), 1, "{machines:?}");
             machines[0]["id"].as_str().unwrap().to_owned()

@@ -1,6 +1,6 @@
 //! Backups of VMs, with restic and SeaweedFS as counterparts.
 
-use std::fs::{self, File};
+use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::Command;
@@ -16,7 +16,7 @@ use super::full_pools::SmallPool;
 use super::snapshots::FAST_WRITES;
 use super::volume_safety::WRITES;
 use crate::reach::{in_own_namespaces, shell};
-use crate::support::{items, succeed};
+use crate::support::{assert_contains, items, open_for_writing, ran, string, succeed};
 
 const PASSWORD: &str = "correct horse";
 
@@ -40,6 +40,11 @@ impl Cluster {
         self.run(0, "backup create g")["result"].clone()
     }
 
+    /// Backs `g` up, and returns the ID of the backup.
+    fn new_backup(&self) -> String {
+        string(&self.back_up()["backup"])
+    }
+
     /// The disk of the latest backup of `g`.
     fn restored(&self) -> Vec<u8> {
         self.run(0, "backup restore g --name restored");
@@ -61,11 +66,7 @@ fn restic(repository: &str, arguments: &str) -> Option<Vec<u8>> {
         .output()
         .inspect_err(|_| skipped!("restic is not installed"))
         .ok()?;
-    assert!(
-        output.status.success(),
-        "restic {arguments}: {}",
-        String::from_utf8_lossy(&output.stderr)
-    );
+    assert!(output.status.success(), "restic {arguments}: {output:?}");
     Some(output.stdout)
 }
 
@@ -83,9 +84,9 @@ fn backups_stay_incremental_across_restarts_and_migrations_and_outlive_their_clu
         (&["vm stop g --force", "vm start g"], 0),
         (&["vm migrate g --to b"], 1),
     ] {
-        commands
-            .iter()
-            .for_each(|command| drop(cluster.run(0, command)));
+        for command in commands {
+            cluster.run(0, command);
+        }
         cluster.await_flush(node);
         assert_eq!(
             cluster.back_up()["read_bytes"],
@@ -99,10 +100,7 @@ fn backups_stay_incremental_across_restarts_and_migrations_and_outlive_their_clu
     assert!(cluster.restored() == cluster.content("v"));
 
     // What no process has recorded is found too, whether or not the VM boots before the backup.
-    let file = File::options()
-        .write(true)
-        .open(cluster.default_pool(1).join(&volume))
-        .unwrap();
+    let file = open_for_writing(&cluster.default_pool(1).join(&volume));
     file.write_all_at(b"edited", 3 << 20).unwrap();
     cluster.back_up();
     assert!(cluster.restored() == cluster.content("v"));
@@ -116,11 +114,8 @@ fn backups_stay_incremental_across_restarts_and_migrations_and_outlive_their_clu
     let repository = target.path().to_str().unwrap();
     if restic(repository, "forget --keep-last 1 --prune").is_some() {
         restic(repository, "check --read-data");
-        let dumped = restic(
-            repository,
-            &format!("dump {} /disk0.raw", last["backup"].as_str().unwrap()),
-        );
-        assert!(dumped.unwrap() == content);
+        let dump = format!("dump {} /disk0.raw", string(&last["backup"]));
+        assert!(restic(repository, &dump).unwrap() == content);
     }
     let cluster = Cluster::of(1);
     let wrong = cluster.lab.dir().join("wrong");
@@ -144,7 +139,7 @@ fn backups_stay_incremental_across_restarts_and_migrations_and_outlive_their_clu
     cluster.run(0, "backup restore g --at 2999-01-05");
     assert!(cluster.content(&cluster.disk_of("g")) == content);
     cluster.until("the volumes of the boot tests are erased", |cluster| {
-        (cluster.run(0, "volume list")["items"].as_array()?.len() == 1).then_some(())
+        cluster.names("volume").len() == 1
     });
     cluster.fails(0, "backup restore g", "--name");
     cluster.run(0, "vm start g");
@@ -162,7 +157,7 @@ fn a_target_that_goes_back_in_time_is_a_problem_until_the_loss_is_accepted() {
     copy_to(&empty);
     cluster.import_volume();
     cluster.create_with("g", WRITES, "--disk v --no-start");
-    let back_up = || cluster.back_up()["backup"].as_str().unwrap().to_owned();
+    let back_up = || cluster.new_backup();
     let problem_of = |kind| {
         let mut all = cluster.api(0).problems().wait().unwrap().items.into_iter();
         all.find(|problem| problem.kind == kind)
@@ -195,12 +190,8 @@ fn a_target_that_goes_back_in_time_is_a_problem_until_the_loss_is_accepted() {
     cluster.fails(0, "backup repair --accept-loss", "no loss was accepted");
     assert!(problem().is_some());
     fs::remove_file(damaged).unwrap();
-    assert!(
-        cluster
-            .run(0, "backup repair --accept-loss")
-            .to_string()
-            .contains(&lost[..8])
-    );
+    let accepted = cluster.run(0, "backup repair --accept-loss");
+    assert_contains(&accepted.to_string(), &lost[..8]);
     cluster.run(0, "backup verify");
     assert_eq!(problem(), None);
     assert!(!prune().contains("missing backups"));
@@ -266,7 +257,7 @@ fn files_are_listed_and_extracted_from_a_backup() {
     cluster.create_target(&cluster.lab.dir().join("backups"));
     cluster.run(0, &format!("volume create v --from {}", path("image")));
     cluster.create_with("g", WRITES, "--disk v --no-start");
-    let id = cluster.back_up()["backup"].as_str().unwrap().to_owned();
+    let id = cluster.new_backup();
     assert_eq!(cluster.run(0, "backup ls g")["items"][0]["id"], id);
     assert_eq!(
         cluster.run(0, &format!("backup ls {id}"))["items"][0]["name"],
@@ -286,7 +277,7 @@ fn the_vm_of_a_boot_test_is_deleted_after_a_cancel_and_after_its_daemon_was_kill
     cluster.import_volume();
     cluster.create_with("g", WRITES, "--disk v --no-start");
     let request = BootBackup {
-        backup: cluster.back_up()["backup"].as_str().unwrap().into(),
+        backup: cluster.new_backup(),
         ..BootBackup::default()
     };
     let count = |cluster: &Cluster, kind: &str| {
@@ -329,22 +320,18 @@ fn a_vm_keeps_writing_while_its_s3_target_hangs_and_the_backup_shows_one_moment(
     let with_secret = |line: &str, secret: &str| {
         let mut command = cluster.command(0, line);
         command.envs(S3Server::CREDENTIALS);
-        command
-            .env("AWS_SECRET_ACCESS_KEY", secret)
-            .output()
-            .unwrap()
+        ran(command.env("AWS_SECRET_ACCESS_KEY", secret))
     };
     let (endpoint, password) = (server.address(), cluster.repository(Path::new("")));
     let create = format!(
         "backup target create offsite '{location}' --endpoint http://{endpoint} {password}"
     );
-    assert!(String::from_utf8_lossy(&with_secret(&create, "wrong").stderr).contains("credentials"));
-    let created = with_secret(&create, S3Server::CREDENTIALS[1].1);
-    assert!(created.status.success(), "{created:?}");
+    assert_contains(&with_secret(&create, "wrong").stderr, "credentials");
+    with_secret(&create, S3Server::CREDENTIALS[1].1).assert_success();
     // The rejected credentials come last, and must not replace the working ones.
     for (secret, works) in [(S3Server::CREDENTIALS[1].1, true), ("wrong", false)] {
         let replaced = with_secret("backup target set-credentials offsite", secret);
-        assert_eq!(replaced.status.success(), works, "{replaced:?}");
+        assert_eq!(replaced.code == 0, works, "{replaced:?}");
     }
 
     // The guest's region comes last, behind more data than the worker can hold.
@@ -353,11 +340,8 @@ fn a_vm_keeps_writing_while_its_s3_target_hangs_and_the_backup_shows_one_moment(
     fs::write(&image, Vec::from_iter(words.flat_map(u64::to_le_bytes))).unwrap();
     cluster.run(0, &format!("volume create data --from {}", image.display()));
     cluster.run(0, "volume create v --size 32M");
-    cluster.create_with(
-        "g",
-        &FAST_WRITES.replace("blk=", "blk=1,"),
-        "--disk data --disk v",
-    );
+    let writes = FAST_WRITES.replace("blk=", "blk=1,");
+    cluster.create_with("g", &writes, "--disk data --disk v");
     let before = cluster.await_flush(0);
     cluster.run(0, "backup create g --detach");
     let job = cluster.api(0).show::<Job>("backup-g");
@@ -383,11 +367,8 @@ fn a_vm_keeps_writing_while_its_s3_target_hangs_and_the_backup_shows_one_moment(
     let repository = format!("s3:http://{endpoint}/{}/a b/vms", S3Server::BUCKET);
     restic(&repository, "check --read-data");
 
-    let id = cluster.run(0, "backup list")["items"][0]["id"]
-        .as_str()
-        .unwrap()[..8]
-        .to_owned();
-    cluster.run(0, &format!("backup delete {id}"));
+    let id = string(&cluster.run(0, "backup list")["items"][0]["id"]);
+    cluster.run(0, &format!("backup delete {}", &id[..8]));
     assert!(cluster.run(0, "backup prune")["result"]["stored_bytes"].as_u64() > Some(50 << 20));
 }
 
@@ -407,17 +388,12 @@ fn a_full_or_missing_target_and_a_small_pool_fail_with_their_cause() {
     fill(&target.path().join("filler"));
     cluster.fails(0, "backup create g", "No space left");
     cluster.await_event("backup of VM g failed");
-    assert_eq!(
-        cluster.metric(0, r#"godwit_backup_failed{guest="g"}"#),
-        Some(1.0)
-    );
+    let failed = || cluster.metric(0, r#"godwit_backup_failed{guest="g"}"#);
+    assert_eq!(failed(), Some(1.0));
     cluster.await_flush(0);
     fs::remove_file(target.path().join("filler")).unwrap();
     cluster.back_up();
-    assert_eq!(
-        cluster.metric(0, r#"godwit_backup_failed{guest="g"}"#),
-        Some(0.0)
-    );
+    assert_eq!(failed(), Some(0.0));
 
     shell(&format!("mount -o remount,ro {dir}"));
     cluster.fails(0, "backup create g", "Read-only");
@@ -429,7 +405,7 @@ fn a_full_or_missing_target_and_a_small_pool_fail_with_their_cause() {
     cluster.fails(0, "backup create g", "there is no repository");
     assert_eq!(fs::read_dir(target.path()).unwrap().count(), 0);
     cluster.until("no job has left a volume", |cluster| {
-        (cluster.run(0, "volume list")["items"].as_array()?.len() == 1).then_some(())
+        cluster.names("volume").len() == 1
     });
 }
 

@@ -29,9 +29,7 @@ impl Cluster {
     /// Whether the kernel on the disk was booted. It is the test guest too, but it reports the `console=` option that
     /// only kernels from disks get.
     fn booted_from_disk(&self, node: usize) -> bool {
-        self.until("the VM boots", |cluster| {
-            cluster.last_line(node, "heartbeat seq=1 ")
-        });
+        self.until_line(node, "heartbeat seq=1 ");
         let log = self.sockets(node)[0].with_file_name("serial.log");
         fs::read_to_string(log).unwrap().contains("option=ttyS0")
     }
@@ -69,9 +67,7 @@ fn a_vm_created_from_volumes_boots_their_os_also_after_a_migration() {
         0,
         "vm create web --memory 128M --kernel disk --disk uefi,slot=9",
     );
-    let uuid = |node| {
-        printed_uuid(&cluster.until("the firmware runs", |cluster| cluster.last_line(node, "=")))
-    };
+    let uuid = |node| printed_uuid(&cluster.until_line(node, "="));
     assert_eq!(vm["id"], uuid(0));
     cluster.migrate_and_reset(1);
     assert_eq!(vm["id"], uuid(1));

@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use godwit_peers::identity::Credentials;
 use godwit_peers::peers::Peers;
@@ -49,7 +49,7 @@ fn certificates_rotate_and_the_ca_is_replaced_while_a_vm_runs() {
     let address = free_address();
     serve_api(&mut cluster, 1, &address);
     let api = format!("https://{address}");
-    let connects = |identity: &Path| ask(&api, identity, "node list --stale").status.success();
+    let connects = |identity: &Path| ask(&api, identity, "node list --stale").code == 0;
     cluster.until_current_level();
     cluster.create(0, "web", "never");
     let home = cluster.until_running(0, "web");
@@ -108,11 +108,9 @@ fn certificates_rotate_and_the_ca_is_replaced_while_a_vm_runs() {
     drop(new_watch);
     cluster.until("the new token still works", |_| accepts_token("after"));
     assert!(!accepts_token("before"));
+    let has_key = |dir: &PathBuf| dir.join("identity/authority.key").exists();
     cluster.until("the old CA and its key are gone", |_| {
-        let has_key = dirs
-            .iter()
-            .any(|dir| dir.join("identity/authority.key").exists());
-        !has_key && !connects(&old_client)
+        !dirs.iter().any(has_key) && !connects(&old_client)
     });
     cluster.until("node a trusts only the new CA", |cluster| {
         cluster.credentials_of(0).certificates.trusted().len() == 1

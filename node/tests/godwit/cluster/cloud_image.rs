@@ -14,7 +14,7 @@ use godwit_testkit::until_within;
 
 use super::sites::Site;
 use super::{Cluster, Leases, NAMES};
-use crate::reach::{in_own_namespaces, make_bridge};
+use crate::reach::in_own_namespaces_with_bridge;
 use crate::support::{GODWIT, say_skipped, succeed, words};
 
 /// A system starts in a minute or two without KVM, and later on a busy machine.
@@ -94,10 +94,9 @@ fn lives_through_everything(options: &str) {
     let Some(image) = std::env::var_os("GODWIT_CLOUD_IMAGE") else {
         return say_skipped("GODWIT_CLOUD_IMAGE names no image");
     };
-    if !in_own_namespaces() {
+    if !in_own_namespaces_with_bridge() {
         return;
     }
-    make_bridge();
     let mut cluster = Cluster::formed(Leases::Short, Site::apart(3));
     cluster.use_accelerator_for_linux();
     let dir = cluster.lab.dir().to_owned();
@@ -105,7 +104,7 @@ fn lives_through_everything(options: &str) {
     let key = dir.join("key.pub").display().to_string();
     cluster.create_pool("shared", "shared");
     let image = image.to_str().unwrap();
-    cluster.run(0, &format!("image import {image} --name debian"));
+    cluster.run(0, &format!("image import '{image}' --name debian"));
     // The SSH session has a rule and the download has none. Both must survive the migrations.
     cluster.run(0, "security-group create ssh --allow tcp:22");
     let create = format!("vm create web --image debian --ssh-key {key} --pool shared");
@@ -144,8 +143,7 @@ fn lives_through_everything(options: &str) {
         let text = String::from_utf8_lossy(&received.stdout);
         assert_eq!(text.trim(), sent.to_string(), "{mode}: {received:?}");
         cluster.until("the guest needs one node", |cluster| {
-            let web = cluster.answered(0, "vm show web").document;
-            web["memory_from"].is_null()
+            cluster.vm(0, "web")["memory_from"].is_null()
         });
         at = to;
     }
@@ -176,7 +174,7 @@ fn a_cloud_image_with_cloudhv_firmware_lives_through_everything_long_form() {
     let Ok(firmware) = std::env::var("GODWIT_CLOUDHV") else {
         return say_skipped("GODWIT_CLOUDHV names no CLOUDHV.fd");
     };
-    lives_through_everything(&format!("--firmware {firmware}"));
+    lives_through_everything(&format!("--firmware '{firmware}'"));
 }
 
 #[test]
@@ -185,10 +183,9 @@ fn a_running_debian_vm_is_backed_up_and_restored_into_a_new_cluster_long_form() 
     let Ok(image) = std::env::var("GODWIT_CLOUD_IMAGE") else {
         return say_skipped("GODWIT_CLOUD_IMAGE names no image");
     };
-    if !in_own_namespaces() {
+    if !in_own_namespaces_with_bridge() {
         return;
     }
-    make_bridge();
     let kept = tempfile::tempdir().unwrap();
     create_key(kept.path());
     let new_cluster = || {
@@ -200,7 +197,7 @@ fn a_running_debian_vm_is_backed_up_and_restored_into_a_new_cluster_long_form() 
         cluster
     };
     let cluster = new_cluster();
-    cluster.run(0, &format!("image import {image} --name debian"));
+    cluster.run(0, &format!("image import '{image}' --name debian"));
     cluster.run(
         0,
         &format!(
@@ -237,11 +234,8 @@ fn a_running_debian_vm_is_backed_up_and_restored_into_a_new_cluster_long_form() 
     let guest = Guest::asked_at(&cluster, 0);
     assert_eq!(guest.until("cat /kept", |_| true), "kept");
     let stopped = cluster.answered(0, "vm stop web --grace 200");
-    assert!(
-        stopped.code == Some(0) && !stopped.stderr.contains("forced"),
-        "{}",
-        stopped.stderr
-    );
+    assert_eq!(stopped.code, Some(0), "{}", stopped.stderr);
+    assert!(!stopped.stderr.contains("forced"), "{}", stopped.stderr);
 
     let original = cluster.run(0, "vm show web");
     cluster.run(0, "vm clone web web-2");

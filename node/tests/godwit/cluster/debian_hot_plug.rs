@@ -5,7 +5,7 @@
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
@@ -16,7 +16,7 @@ use super::networks::{create_lan, until_all_have};
 use super::sites::Site;
 use super::{Cluster, Leases};
 use crate::reach::{in_own_namespaces, make_bridge, shell};
-use crate::support::{GODWIT, PATIENCE, say_skipped};
+use crate::support::{GODWIT, KillOnDrop, PATIENCE, say_skipped};
 
 const TOOLS: [&str; 6] = [
     "virt-install",
@@ -91,7 +91,8 @@ done >/dev/null 2>&1
 /// VM `web`, with the SSH session that runs every script. A failed test prints the VM's state when this is dropped.
 struct Debian<'a> {
     cluster: &'a Cluster,
-    ssh: Child,
+    /// `godwit vm ssh` has replaced itself with ssh.
+    ssh: KillOnDrop,
     lines: Receiver<String>,
     began: Instant,
 }
@@ -120,7 +121,7 @@ impl<'a> Debian<'a> {
         });
         Self {
             cluster,
-            ssh,
+            ssh: KillOnDrop(ssh),
             lines,
             began: Instant::now(),
         }
@@ -133,7 +134,7 @@ impl<'a> Debian<'a> {
     /// Starts a script, which ends at its first failing command.
     fn send(&self, script: &str) -> Result<(), String> {
         let input = format!("(set -e\n{script}\n) </dev/null 2>&1; printf '\\n{STATUS}%s\\n' $?\n");
-        let mut stdin = self.ssh.stdin.as_ref().unwrap();
+        let mut stdin = self.ssh.0.stdin.as_ref().unwrap();
         let sent = stdin.write_all(input.as_bytes());
         sent.map_err(|error| format!("the SSH session has ended: {error}"))
     }
@@ -214,13 +215,6 @@ impl<'a> Debian<'a> {
              cmp /run/seed /mnt/data; cmp -n 4M /run/seed {DISK} 0 124M"
         ));
     }
-
-    /// The serial logs of the VM's processes. Each begins at a start or a migration.
-    fn serial_log(&self) -> String {
-        let sockets = (0..2).flat_map(|node| self.cluster.sockets(node));
-        let logs = sockets.flat_map(|socket| fs::read(socket.with_file_name("serial.log")));
-        String::from_utf8_lossy(&logs.flatten().collect::<Vec<u8>>()).into_owned()
-    }
 }
 
 impl Drop for Debian<'_> {
@@ -228,7 +222,7 @@ impl Drop for Debian<'_> {
         if thread::panicking() {
             let shown = self.cluster.ask(0, "vm show web");
             eprintln!("--- vm show\n{:#}\n{}", shown.document, shown.stderr);
-            eprintln!("--- serial log\n{}", self.serial_log());
+            eprintln!("--- serial log\n{}", serial_log(self.cluster));
             let script = "set +e; dmesg | tail -n 200; journalctl -b -p warning -n 50 --no-pager
                 grep -H . /sys/devices/system/cpu/{present,online} /sys/devices/system/memory/auto_online_blocks
                 ls /run/udev/rules.d /run/credentials/* /dev/disk/by-id; lsmem -o +ZONES; head -n 3 /proc/meminfo
@@ -236,10 +230,14 @@ impl Drop for Debian<'_> {
             let (Ok(state) | Err(state)) = self.try_script(script, PATIENCE);
             eprintln!("--- guest\n{state}");
         }
-        // `godwit vm ssh` has replaced itself with ssh.
-        let _ = self.ssh.kill();
-        let _ = self.ssh.wait();
     }
+}
+
+/// The serial logs of the VM's processes. Each begins at a start or a migration.
+pub(super) fn serial_log(cluster: &Cluster) -> String {
+    let sockets = (0..2).flat_map(|node| cluster.sockets(node));
+    let logs = sockets.flat_map(|socket| fs::read(socket.with_file_name("serial.log")));
+    String::from_utf8_lossy(&logs.flatten().collect::<Vec<u8>>()).into_owned()
 }
 
 /// Two nodes with the NAT network `default`, and the network `lan`, on which the test has the address 10.67.0.1.
@@ -392,7 +390,7 @@ fn panic_and_reset(web: &Debian<'_>) {
     web.cluster.await_event("the kernel of VM web has panicked");
     web.cluster.await_event("the watchdog has reset VM web");
     web.cluster.until("GRUB runs again", |_| {
-        let log = web.serial_log();
+        let log = serial_log(web.cluster);
         let (_, after) = log.split_once("Kernel panic")?;
         after.contains("Loading Linux").then_some(())
     });

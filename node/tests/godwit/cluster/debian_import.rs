@@ -11,7 +11,7 @@ use std::time::Duration;
 use godwit_testkit::until_within;
 
 use super::Cluster;
-use super::debian_hot_plug::two_nodes;
+use super::debian_hot_plug::{serial_log, two_nodes};
 use crate::reach::in_own_namespaces;
 use crate::support::{PATIENCE, Running, say_skipped};
 
@@ -60,12 +60,7 @@ fn screenshot() -> io::Result<Vec<u8>> {
 
 fn check_guest(cluster: &Cluster, names: &str, (color, background): (u8, [bool; 3])) {
     let found = until_within(BOOT_TIMEOUT, "the guest answers", || {
-        ask_guest(color).map_err(|error| {
-            let sockets = (0..2).flat_map(|node| cluster.sockets(node));
-            let logs = sockets.flat_map(|socket| fs::read(socket.with_file_name("serial.log")));
-            let log = Vec::from_iter(logs.flatten());
-            format!("{error}\n{}", String::from_utf8_lossy(&log))
-        })
+        ask_guest(color).map_err(|error| format!("{error}\n{}", serial_log(cluster)))
     });
     assert_eq!(found, names);
     cluster.until("the screen shows white text on the new background", |_| {

@@ -32,7 +32,7 @@ fn a_new_cluster_has_a_pool_in_the_data_directories_and_a_network_until_they_are
     fs::write(&image, [7; 1024]).unwrap();
     let from = format!("volume create four --from {}", image.display());
     let made = cluster.run(1, &from);
-    let own = |node: usize| cluster.nodes[node].dir.join("guest-volumes");
+    let own = |node: usize| cluster.default_pool(node);
     let file = own(1).join(made["id"].as_str().unwrap());
     assert_eq!(fs::read(&file).unwrap(), [7; 1024]);
     assert_eq!(fs::metadata(own(1)).unwrap().mode() & 0o777, 0o700);
@@ -41,8 +41,7 @@ fn a_new_cluster_has_a_pool_in_the_data_directories_and_a_network_until_they_are
 
     // The disk of a guest is not the kernel of another, and the directory no second pool.
     let kernel = format!("vm create sly --kernel {}", file.display());
-    let refused = cluster.refused(1, &kernel, 65);
-    assert!(refused.contains("is reserved for the node"), "{refused}");
+    cluster.refuses(1, &kernel, 65, "is reserved for the node");
     cluster.refused(0, "pool create second", 61);
 
     cluster.run(0, "vm stop db --force");

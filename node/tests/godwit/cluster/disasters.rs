@@ -4,30 +4,23 @@ use std::fs;
 
 use super::volume_safety::WRITES;
 use super::{Cluster, HEARTBEAT};
-use crate::support::{assert_contains, cli};
+use crate::support::{Ran, assert_contains, cli, ran};
 
 impl Cluster {
-    /// Runs `godwit cluster` on a node's directory. Returns whether it succeeded, and its messages.
-    fn offline(&self, node: usize, command: &str) -> (bool, String) {
-        let output = cli(&format!("cluster {command} --data-dir"))
-            .arg(&self.nodes[node].dir)
-            .output()
-            .unwrap();
-        (
-            output.status.success(),
-            String::from_utf8(output.stderr).unwrap(),
-        )
+    /// Runs `godwit cluster` on a node's directory.
+    fn offline(&self, node: usize, command: &str) -> Ran {
+        ran(cli(&format!("cluster {command} --data-dir")).arg(&self.nodes[node].dir))
     }
 
     pub(super) fn offline_fails(&self, node: usize, command: &str, reason: &str) {
-        let (is_done, said) = self.offline(node, command);
-        assert!(!is_done && said.contains(reason), "{command}: {said}");
+        let Ran { code, stderr, .. } = self.offline(node, command);
+        assert!(code != 0 && stderr.contains(reason), "{command}: {stderr}");
     }
 
     pub(super) fn offline_works(&self, node: usize, command: &str) -> String {
-        let (is_done, said) = self.offline(node, command);
-        assert!(is_done, "{command}: {said}");
-        said
+        let done = self.offline(node, command);
+        done.assert_success();
+        done.stderr
     }
 }
 
@@ -38,28 +31,21 @@ fn a_minority_recovers_on_its_newest_node_and_locks_the_others_out() {
     cluster.create_with("ha", HEARTBEAT, "--failover restart --node c");
     cluster.create_with("zombie", HEARTBEAT, "--node d");
     let kept = cluster.process_ids(0);
+    let recover = "recover --lost c,d,e --yes";
     cluster.kill(1);
-    cluster.offline_fails(1, "recover --lost c,d,e --yes", "but they respond: ");
+    cluster.offline_fails(1, recover, "but they respond: ");
     cluster.run(0, "volume create late --size 1M");
     cluster.lab.kill_node(2);
     cluster.kill(3);
     cluster.kill(4);
-    cluster.offline_fails(1, "recover --lost c,d,e --yes", "node a has a newer state");
-    cluster.offline_fails(0, "recover --lost c,d,e --yes", "daemon");
+    cluster.offline_fails(1, recover, "node a has a newer state");
+    cluster.offline_fails(0, recover, "daemon");
     cluster.kill(0);
-    cluster.offline_fails(
-        0,
-        "recover --lost c,d,e --yes",
-        "node b is not named as lost",
-    );
+    cluster.offline_fails(0, recover, "node b is not named as lost");
     cluster.start(1);
     cluster.offline_fails(0, "recover --lost e --yes", "majority");
     cluster.offline_fails(0, "recover --lost c,d,e", "--yes");
-    assert!(
-        cluster
-            .offline_works(0, "recover --lost c,d,e --yes")
-            .contains("zombie")
-    );
+    assert_contains(&cluster.offline_works(0, recover), "zombie");
     cluster.start(0);
     cluster.until("both survivors are ready", |cluster| {
         cluster.status(1)["nodes"] == serde_json::json!({"ready": 2})
@@ -110,12 +96,8 @@ fn a_cluster_returns_from_its_backup_with_its_ca_and_its_volumes() {
             cluster.offline_fails(0, &restore, "but they respond: b");
             cluster.lab.kill_node(1);
         }
-        assert_eq!(
-            cluster
-                .offline_works(0, &restore)
-                .contains("images that are newer"),
-            round == 0
-        );
+        let said = cluster.offline_works(0, &restore);
+        assert_eq!(said.contains("images that are newer"), round == 0);
         if round == 1 {
             // As if the power had failed between the store and the configuration.
             fs::remove_file(dir.join("config.json")).unwrap();

@@ -7,7 +7,7 @@ use rustix::fs::{FlockOperation, fcntl_lock};
 use serde_json::Value;
 
 use super::volume_safety::assert_no_write_lost;
-use super::{Cluster, index_of};
+use super::{Cluster, index_of, serial_log_beside};
 use crate::support::field;
 
 /// What each guest does: it checks 512 KiB of its memory and writes to its disk, and says so. Its processor wakes up 20 times
@@ -40,10 +40,8 @@ impl Cluster {
     pub(super) fn serial_log(&self, guest: &Value) -> Option<String> {
         let node = index_of(&guest["node"]["name"])?;
         let id = guest["id"].as_str()?.replace('-', "");
-        let process = format!("guests/{id}.{}/serial.log", guest["epoch"]);
-        let mut log = std::fs::read_to_string(self.nodes[node].dir.join(process)).ok()?;
-        log.truncate(log.rfind('\n')? + 1);
-        Some(log)
+        let socket = format!("guests/{id}.{}/guest.sock", guest["epoch"]);
+        serial_log_beside(&self.nodes[node].dir.join(socket))
     }
 
     /// Waits until every guest has written more often to its disk than `before`, and checked its memory meanwhile, without
@@ -107,7 +105,7 @@ fn drains(guests: usize) {
     }
     // A process uses a file of that name, as the source's would if the nodes had the same directory.
     let _in_use = [1, 2].map(|node| {
-        let path = cluster.nodes[node].dir.join("guest-volumes").join(&volume);
+        let path = cluster.default_pool(node).join(&volume);
         let file = std::fs::File::create(path).unwrap();
         fcntl_lock(&file, FlockOperation::NonBlockingLockExclusive).unwrap();
         file

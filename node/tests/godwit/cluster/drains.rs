@@ -33,8 +33,7 @@ fn a_drain_does_what_its_plan_says_names_who_stays_and_is_undone() {
     // Nothing begins while it is paused, also when the last guest could go.
     cluster.run(0, "node drain a --pause");
     cluster.run(0, "node set b --label disk=fast");
-    let paused = cluster.refused(0, "node drain a --timeout 1", 44);
-    assert!(paused.contains("is not empty after 1 s"), "{paused}");
+    cluster.refuses(0, "node drain a --timeout 1", 44, "is not empty after 1 s");
     cluster.run(0, "node drain a --resume");
     cluster.run(0, "node drain a --retain 60");
     let node = cluster.run(0, "node show a");

@@ -79,8 +79,7 @@ fn commands_go_on_after_one_vm_fails_and_respect_delete_protection() {
         &format!("vm stop --force two {}", &id[..8]),
         "vm rm --force --volumes db none",
     ] {
-        let error = cluster.refused(0, arguments, 60);
-        assert!(error.contains("nothing was changed"), "{error}");
+        cluster.refuses(0, arguments, 60, "nothing was changed");
     }
     cluster.run(0, "vm wait db --for running");
     // A VM that is gone must not end the wait for the others.

@@ -13,7 +13,7 @@ use rustix::process::Signal;
 
 use super::{Cluster, NAMES};
 use crate::moving::Hold;
-use crate::support::{PATIENCE, cli, free_address};
+use crate::support::{PATIENCE, cli, free_address, ran};
 
 /// Asks a daemon how its cluster is, as monitoring does; fails when it does not answer.
 fn ask_status(socket: &Path) {
@@ -58,9 +58,7 @@ fn a_node_whose_daemon_stands_still_stops_its_guest_before_another_one_starts_it
     assert_eq!(cluster.processes(old), [GuestState::Paused]);
     assert_eq!(cluster.processes(new), [GuestState::Running]);
     cluster.signal(old, Signal::CONT);
-    cluster.until("the stale copy is destroyed", |cluster| {
-        cluster.processes(old).is_empty()
-    });
+    cluster.until_no_guest_on(old);
     assert_eq!(cluster.runs_on(ask, "ha"), Some(new));
 }
 
@@ -150,10 +148,7 @@ fn writes_go_on_when_the_leader_is_killed() {
         assert_eq!(said.code, Some(0), "{}", said.stderr);
         cluster.start(leader);
         cluster.until("what was written is seen by who was away", |cluster| {
-            let node = cluster
-                .ask(leader, &format!("node show {}", NAMES[ask]))
-                .document;
-            node["scheduling"] != "enabled"
+            cluster.node(leader, ask)["scheduling"] != "enabled"
         });
         cluster.run(leader, &format!("node uncordon {}", NAMES[ask]));
     }
@@ -162,7 +157,7 @@ fn writes_go_on_when_the_leader_is_killed() {
 #[test]
 fn who_waits_for_a_move_is_told_its_end_although_the_daemon_that_was_asked_was_killed() {
     let mut cluster = Cluster::with_chaos(3);
-    cluster.create_with("web", "heartbeat=20", "");
+    cluster.create_with("web", "heartbeat=500", "");
     let home = cluster.until_running(0, "web");
     let hold = Hold::before_handover(&cluster.sockets(home)[0]);
     let (target, ask) = ((home + 1) % 3, (home + 2) % 3);
@@ -173,8 +168,7 @@ fn who_waits_for_a_move_is_told_its_end_although_the_daemon_that_was_asked_was_k
         .spawn()
         .unwrap();
     cluster.until("it moves", |cluster| {
-        let guest = cluster.try_vm(home, "web");
-        guest["moving"].is_object()
+        cluster.try_vm(home, "web")["moving"].is_object()
     });
     cluster.kill(ask);
     thread::sleep(Duration::from_millis(500));
@@ -194,15 +188,14 @@ fn a_cluster_of_one_keeps_its_lease_and_a_token_admits_once() {
         let listen = free_address();
         let join = format!("cluster join {token} --listen {listen} --data-dir");
         let dir = cluster.nodes[0].dir.join(dir);
-        cli(&join).arg(dir).output().unwrap()
+        ran(cli(&join).arg(dir))
     };
-    let joined = join("one");
-    assert!(joined.status.success(), "{joined:?}");
+    join("one").assert_success();
     let again = join("two");
-    assert_eq!(again.status.code(), Some(72), "{again:?}");
+    assert_eq!(again.code, 72, "{again:?}");
     // Longer than a lease.
     stays_true(Duration::from_secs(5), "the node keeps its lease", || {
-        let node = cluster.run(0, "node show a");
+        let node = cluster.node(0, 0);
         observed(
             node["lease"]["incarnation"] == 1 && node["state"] == "ready",
             node,

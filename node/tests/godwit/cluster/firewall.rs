@@ -10,7 +10,7 @@ use rustix::net::{
 use super::Cluster;
 use super::networks::{can_have_nat, reach_at, until_all_have};
 use super::sites::Site;
-use crate::reach::{in_own_namespaces, make_bridge, shell};
+use crate::reach::{in_own_namespaces_with_bridge, shell};
 use crate::support::{PATIENCE, field};
 
 /// TCP flags (RFC 9293).
@@ -165,8 +165,7 @@ fn send_segments(port: u16, flags: u8, count: u64) {
 pub(super) fn enable_failover(cluster: &Cluster, vm: &str) {
     cluster.run(0, &format!("vm set {vm} --failover restart"));
     cluster.until("the VM would survive the loss of its node", |cluster| {
-        let shown = cluster.run(0, &format!("vm show {vm}"));
-        shown["protection"]["survives_node_loss"] == true
+        cluster.vm(0, vm)["protection"]["survives_node_loss"] == true
     });
 }
 
@@ -209,10 +208,9 @@ fn check_segments(cluster: &Cluster, node: usize, allowed: &mut u64) {
 
 #[test]
 fn a_vm_keeps_its_vlan_and_security_group_through_a_migration_and_a_failover() {
-    if !in_own_namespaces() {
+    if !in_own_namespaces_with_bridge() {
         return;
     }
-    make_bridge();
     let mut cluster = Cluster::with_short_leases(3);
     cluster.fails(0, "network create bad --bridge br0 --vlan 4095", "4094");
     let created = cluster

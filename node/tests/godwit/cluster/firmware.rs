@@ -72,9 +72,7 @@ fn an_installer_runs_from_its_cd_moves_and_leaves_the_installed_disk() {
     assert_eq!(disks(&guest), ["system", "cdrom0", "uefi-variables"]);
     assert_eq!(guest["disks"][2]["volume"]["name"], "web-uefi-2");
     let at = cluster.runs_on(0, "web").unwrap();
-    cluster.until("its firmware runs", |cluster| {
-        cluster.last_line(at, "firmware runs")
-    });
+    cluster.until_line(at, "firmware runs");
     // Nodes set up the default network when its first VM is created.
     cluster.until("the target has the network", |cluster| {
         has_network(cluster, 1 - at, "default")
@@ -86,9 +84,7 @@ fn an_installer_runs_from_its_cd_moves_and_leaves_the_installed_disk() {
     let ejected = cluster.run(0, "vm eject web");
     assert_eq!(disks(&ejected["object"]), ["system", "uefi-variables"]);
     cluster.run(0, "vm start web");
-    cluster.until("its firmware runs again", |cluster| {
-        cluster.last_line(1 - at, "firmware runs")
-    });
+    cluster.until_line(1 - at, "firmware runs");
     cluster.run(0, "vm stop web --force");
     cluster.run(0, "vm delete web --volumes");
     let left = cluster.run(0, "volume list");

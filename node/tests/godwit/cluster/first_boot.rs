@@ -12,7 +12,7 @@ use super::Cluster;
 use super::apply::ansible;
 use crate::reach::{in_own_namespaces, shell};
 use crate::run_image;
-use crate::support::{cli, say_skipped, words};
+use crate::support::{assert_contains, cli, ran, say_skipped, words};
 
 #[test]
 fn the_image_determines_seed_and_ssh_user_and_ssh_waits_for_the_guest() {
@@ -42,7 +42,7 @@ fn the_image_determines_seed_and_ssh_user_and_ssh_waits_for_the_guest() {
     };
     let cluster = Cluster::of(1);
     cluster.until("the cluster has its level and network", |cluster| {
-        let level = cluster.run(0, "cluster status")["feature_level"].as_u64()?;
+        let level = cluster.status(0)["feature_level"].as_u64()?;
         let networks = cluster.run(0, "network list");
         (level >= 3 && !networks["items"][0]["nodes"][0].is_null()).then_some(())
     });
@@ -71,7 +71,7 @@ fn the_image_determines_seed_and_ssh_user_and_ssh_waits_for_the_guest() {
     let seed_of = |more: &str| {
         let vm = cluster.run(0, &format!("{create} --disk-size 32M {more}"));
         let id = vm["disks"][1]["volume"]["id"].as_str().unwrap();
-        let seed = fs::read(cluster.nodes[0].dir.join("guest-volumes").join(id));
+        let seed = fs::read(cluster.default_pool(0).join(id));
         String::from_utf8_lossy(&seed.unwrap()).into_owned()
     };
     let network = file("network", "version: 2 # custom");
@@ -95,12 +95,8 @@ fn the_image_determines_seed_and_ssh_user_and_ssh_waits_for_the_guest() {
         ("web", "User root", "root"),
         ("web", "Host other\n User joan", "ops"),
     ] {
-        let output = ssh(words, config).arg("-G").output().unwrap();
-        let settings = String::from_utf8_lossy(&output.stdout);
-        assert!(
-            settings.contains(&format!("user {user}\n")),
-            "{config}: {output:?}"
-        );
+        let settings = ran(ssh(words, config).arg("-G")).stdout;
+        assert_contains(&settings, &format!("user {user}\n"));
     }
 
     // The test guest has no TCP, so this namespace takes over its address.
@@ -108,11 +104,7 @@ fn the_image_determines_seed_and_ssh_user_and_ssh_waits_for_the_guest() {
     let address = vm["networks"][0]["address"].as_str().unwrap();
     shell(&format!("ip address add {address}/32 dev lo"));
     for (words, cause) in [("db", "not running"), ("web --wait 1", "cannot connect")] {
-        let output = ssh(words, "").output().unwrap();
-        assert!(
-            String::from_utf8_lossy(&output.stderr).contains(cause),
-            "{output:?}"
-        );
+        assert_contains(&ran(&mut ssh(words, "")).stderr, cause);
     }
     let mut waiting = ssh("web -v", "").stderr(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(waiting.stderr.take().unwrap())

@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
 use godwit_client::EventFilter;
-use godwit_proto::api::{Migration, MigrationPhase};
+use godwit_proto::api::Migration;
 use godwit_testkit::stays_true;
 use rustix::mount::{UnmountFlags, unmount};
 use serde_json::Value;
@@ -13,7 +13,7 @@ use serde_json::Value;
 use super::Cluster;
 use super::full_disks::fill;
 use crate::reach::{in_own_namespaces, shell};
-use crate::support::assert_contains;
+use crate::support::{assert_contains, assert_contains_all};
 
 /// A node's default pool, on a tmpfs.
 pub(super) struct SmallPool(PathBuf);
@@ -21,7 +21,7 @@ pub(super) struct SmallPool(PathBuf);
 impl SmallPool {
     pub(super) fn mount(cluster: &Cluster, index: usize, mib: u32) -> Self {
         cluster.reached_by("default", cluster.nodes.len());
-        let path = cluster.nodes[index].dir.join("guest-volumes");
+        let path = cluster.default_pool(index);
         let dir = path.display();
         // Prepared elsewhere, so that the node never sees the pool without its mark.
         shell(&format!(
@@ -102,13 +102,8 @@ fn a_migration_needs_space_for_the_allocated_bytes_of_its_disks() {
     });
     for target in ["--to b", ""] {
         let refused = cluster.refused(0, &format!("vm migrate big {target}"), 63);
-        for part in [
-            "need 12 MiB",
-            "7 MiB are free",
-            "MiB in pool default on node b",
-        ] {
-            assert!(refused.contains(part), "{refused}");
-        }
+        assert_contains_all(&refused, &["need 12 MiB", "7 MiB are free"]);
+        assert_contains(&refused, "MiB in pool default on node b");
     }
 
     // The space is there at first, and is taken while the data is copied.
@@ -122,21 +117,15 @@ fn a_migration_needs_space_for_the_allocated_bytes_of_its_disks() {
     let filler = pool.0.join("filler");
     fs::write(&filler, vec![1; 20 << 20]).unwrap();
     let aborted = cluster.until("the migration is aborted", |cluster| {
-        let found = cluster
-            .api(0)
-            .show::<Migration>(id)
-            .document()
-            .wait()
-            .ok()?;
-        (found.phase == MigrationPhase::Aborted).then(|| found.raw().to_string())
+        let found = cluster.api(0).show::<Migration>(id).raw().wait().ok()?;
+        (found["phase"] == "aborted").then(|| found.to_string())
     });
     assert_contains(&aborted, "pool default has insufficient free space");
     assert_eq!(cluster.runs_on(0, "big"), Some(0));
     cluster.until("the partial copy is deleted", |_| pool.files() == 2);
 
     // A drain migrates what fits, and the rest when there is space.
-    let refused = cluster.refused(0, "node drain a", 63);
-    assert!(refused.contains("insufficient free space"), "{refused}");
+    cluster.refuses(0, "node drain a", 63, "insufficient free space");
     fs::remove_file(&filler).unwrap();
     cluster.run(0, "node drain a --wait");
     assert_eq!(cluster.runs_on(0, "big"), Some(1));
@@ -153,7 +142,7 @@ fn a_vm_on_a_full_pool_pauses_and_loses_no_write() {
         cluster.run(0, &format!("volume create {name} --node a --size 16M"));
     }
     fill(&pool.0.join("filler"));
-    let writes = "heartbeat=20 blk=rate:50,size:16M,flush:4";
+    let writes = "heartbeat=20 every=200 blk=rate:50,size:16M,flush:4";
     for name in ["doomed", "db"] {
         cluster.create_with(name, writes, &format!("--disk {name}"));
     }

@@ -13,7 +13,7 @@ use rustix::process::Signal;
 use self::client::{Clients, Line, PLACES, Place, Seen};
 use super::sites::Site;
 use super::{Cluster, Leases, NAMES};
-use crate::reach::{in_own_namespaces, make_bridge};
+use crate::reach::in_own_namespaces_with_bridge;
 
 const CLIENTS: usize = 6;
 /// How long things go wrong in an ordinary run.
@@ -163,10 +163,9 @@ fn what_clients_see_while_daemons_die_and_stand_still_is_linearizable() {
 
 #[test]
 fn what_clients_see_while_nodes_are_cut_off_is_linearizable() {
-    if !in_own_namespaces() {
+    if !in_own_namespaces_with_bridge() {
         return;
     }
-    make_bridge();
     let mut cluster = Cluster::formed(Leases::Short, Site::apart(3));
     let seed = seed();
     let seen = run(&mut cluster, &[Fault::Cut, Fault::Kill], seed);

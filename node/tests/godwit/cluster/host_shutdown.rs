@@ -78,7 +78,7 @@ impl Cluster {
     }
 
     /// Waits until a VM runs under a later epoch than `epoch`.
-    fn await_restart(&self, vm: &str, epoch: u64) {
+    pub(super) fn await_restart(&self, vm: &str, epoch: u64) {
         self.until(&format!("{vm} runs again"), |cluster| {
             let vm = cluster.try_vm(0, vm);
             vm["state"] == "running" && vm["epoch"].as_u64() > Some(epoch)
@@ -109,8 +109,7 @@ fn vms_shut_down_with_their_host_and_start_at_boot_unless_they_were_off() {
     cluster.run(0, "vm stop stopped");
     cluster.create_with("finished", "for=1 end=poweroff", "");
     cluster.until("it has powered itself off", |cluster| {
-        let vm = cluster.vm(0, "finished");
-        vm["state"] == "stopped"
+        cluster.vm(0, "finished")["state"] == "stopped"
     });
     cluster.create_obedient("obedient");
     let epochs = ["obedient", "stubborn"].map(|vm| (vm, cluster.epoch(vm)));
@@ -185,17 +184,16 @@ fn voters_keep_the_quorum_until_other_hosts_have_shut_down_their_vms_with_failov
         let data = cluster.nodes[node].dir.to_str().unwrap();
         cluster.ask(node, &format!("node prepare-shutdown --data-dir {data}"))
     };
-    let is_cordoned = |node: &str| {
+    let is_cordoned = |node: usize| {
         cluster.until("the host begins to shut down", |cluster| {
-            let node = cluster.run(2, &format!("node show {node}"));
-            node["scheduling"] != "enabled"
+            cluster.node(2, node)["scheduling"] != "enabled"
         });
     };
     std::thread::scope(|scope| {
         scope.spawn(|| prepare(0));
-        is_cordoned("a");
+        is_cordoned(0);
         let voter = scope.spawn(|| prepare(1));
-        is_cordoned("b");
+        is_cordoned(1);
         // Not `stays_true`: a panic here would wait for the grace period.
         std::thread::sleep(std::time::Duration::from_secs(2));
         let has_waited = !voter.is_finished();

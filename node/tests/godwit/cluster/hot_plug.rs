@@ -7,11 +7,11 @@ use serde_json::Value;
 use super::networks::create_lan;
 use super::volume_safety::assert_no_write_lost;
 use super::{CHECKS_MEMORY, Cluster, NAMES};
-use crate::reach::{in_own_namespaces, make_bridge, shell};
+use crate::reach::{in_own_namespaces_with_bridge, shell};
 use crate::support::{assert_contains, field};
 
 /// Writes to its first disk, and to every other one that it gets, also after a restart.
-const ADOPTS: &str = "heartbeat=200 every=100 hot-plug=adopt:on blk=rate:20,size:256K,flush:2";
+const ADOPTS: &str = "heartbeat=1000 every=100 hot-plug=adopt:on blk=rate:20,size:256K,flush:2";
 const MIB: u64 = 1 << 20;
 
 /// VM `g`, as one node reports it.
@@ -30,6 +30,10 @@ impl<'a> Vm<'a> {
         let vm = Self { cluster, via: 0 };
         vm.settle();
         vm
+    }
+
+    fn at(cluster: &'a Cluster, via: usize) -> Self {
+        Self { cluster, via }
     }
 
     fn run(self, command: &str) -> Value {
@@ -113,6 +117,13 @@ impl<'a> Vm<'a> {
             });
     }
 
+    #[track_caller]
+    fn assert_size(self, vcpus: u32, memory_bytes: u64) {
+        let shown = self.show();
+        assert_eq!(shown["vcpus"], vcpus, "{shown:#}");
+        assert_eq!(shown["memory_bytes"], memory_bytes, "{shown:#}");
+    }
+
     /// The IDs of its disks, with their slots.
     fn disks(self) -> Vec<(String, u64)> {
         let entry = |disk: &Value| {
@@ -179,11 +190,7 @@ fn disks_vcpus_and_memory_are_added_migrated_and_removed() {
 
     vm.change("vm set g --vcpus 1 --memory 64M");
     vm.await_memory(0);
-    let shown = vm.show();
-    assert!(
-        shown["vcpus"] == 1 && shown["memory_bytes"] == 64 * MIB,
-        "{shown:#}"
-    );
+    vm.assert_size(1, 64 * MIB);
     for disk in disks {
         let report = vm.await_flush(disk);
         assert!(vm.is_open(0, disk));
@@ -211,11 +218,7 @@ fn a_rollback_a_reboot_and_a_failover_keep_the_slots() {
         let report = vm.await_flush("data");
         assert_eq!(field(&report, "slot"), slots[1].1);
         assert_eq!(vm.disks(), slots);
-        let shown = vm.show();
-        assert!(
-            shown["vcpus"] == 2 && shown["memory_bytes"] == 72 * MIB,
-            "{shown:#}"
-        );
+        vm.assert_size(2, 72 * MIB);
         report
     };
     let restart = |command: &str| {
@@ -242,11 +245,7 @@ fn a_rollback_a_reboot_and_a_failover_keep_the_slots() {
             replicas.filter(|one| one["state"] == "in-sync").count() > 1
         };
         let shown = vm.show();
-        shown["disks"]
-            .as_array()?
-            .iter()
-            .all(is_protected)
-            .then_some(())
+        shown["disks"].as_array().unwrap().iter().all(is_protected)
     });
     let report = is_unchanged(vm);
 
@@ -254,10 +253,7 @@ fn a_rollback_a_reboot_and_a_failover_keep_the_slots() {
     cluster.lab.kill_node(host);
     let via = (host + 1) % 3;
     cluster.until_running_on(via, "g", |node| node != host);
-    let vm = Vm {
-        cluster: &cluster,
-        via,
-    };
+    let vm = Vm::at(&cluster, via);
     vm.await_intact("data", &report);
     is_unchanged(vm);
 }
@@ -309,10 +305,7 @@ fn backups_include_an_added_disk_and_a_change_outlives_the_daemon() {
     vm.run("vm disk remove g data --detach");
     assert!(!vm.show()["pending"].is_null());
     cluster.restart(0);
-    let vm = Vm {
-        cluster: &cluster,
-        via: 0,
-    };
+    let vm = Vm::at(&cluster, 0);
     cluster.until_ready(0);
     vm.run("vm resume g");
     vm.run("vm wait g --for applied --timeout 60");
@@ -325,12 +318,8 @@ fn backups_include_an_added_disk_and_a_change_outlives_the_daemon() {
 #[test]
 fn an_ignored_removal_stays_pending_and_panics_and_watchdog_resets_become_events() {
     let cluster = Cluster::of(2);
-    let vm = Vm::create(
-        &cluster,
-        "default",
-        "heartbeat=50 every=100 hot-plug=eject:off",
-        "",
-    );
+    let ignores = "heartbeat=1000 every=100 hot-plug=eject:off";
+    let vm = Vm::create(&cluster, "default", ignores, "");
     vm.run("volume create data --size 2M --node a");
     vm.change("vm disk add g --volume data --id data");
     vm.run("vm disk remove g data --detach");
@@ -369,19 +358,14 @@ fn an_ignored_removal_stays_pending_and_panics_and_watchdog_resets_become_events
 
 #[test]
 fn nics_come_and_go_until_no_slot_is_free() {
-    if !in_own_namespaces() {
+    if !in_own_namespaces_with_bridge() {
         return;
     }
-    make_bridge();
     let cluster = Cluster::of(1);
     create_lan(&cluster);
     // A VM has at most 16 NICs and 16 disks, so it takes both to fill its slots.
-    let vm = Vm::create(
-        &cluster,
-        "default",
-        "heartbeat=50",
-        &"--net lan ".repeat(15),
-    );
+    let nics = "--net lan ".repeat(15);
+    let vm = Vm::create(&cluster, "default", "heartbeat=1000", &nics);
     let taps = || shell("ip -o link show master br0").lines().count();
 
     vm.change("vm nic add g lan,id=extra");

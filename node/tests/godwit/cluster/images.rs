@@ -88,8 +88,7 @@ fn an_import_that_breaks_off_leaves_nothing_and_another_one_is_refused_meanwhile
     cluster.until("the import has begun", |cluster| {
         !cluster.images_on(0).is_empty()
     });
-    let refused = cluster.refused(0, &import, 75);
-    assert!(refused.contains("already"), "{refused}");
+    cluster.refuses(0, &import, 75, "already");
     drop(client);
     cluster.until("it is gone", |cluster| cluster.images_on(0).is_empty());
     cluster.run(0, &import);

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::Cluster;
 use super::remote::{ask, client, serve_api};
-use crate::support::{free_address, succeed};
+use crate::support::{assert_contains, free_address, names, succeed};
 
 const WEB: &str = include_str!("../../../import/tests/import/fixtures/web.xml");
 const VMWARE: &str = include_str!("../../../import/tests/import/fixtures/vmware.ovf");
@@ -29,9 +29,7 @@ fn shell(dir: &Path, script: &str) {
 }
 
 fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    let paths = fs::read_dir(dir)
-        .unwrap()
-        .map(|entry| entry.unwrap().path());
+    let paths = names(dir).into_iter().map(|name| dir.join(name));
     paths
         .map(|path| (path.clone(), fs::read(path).unwrap()))
         .collect()
@@ -139,11 +137,10 @@ fn vms_are_imported_with_their_disks_and_the_source_is_unchanged() {
     let identity = client(&cluster.nodes[0].dir, "importer");
     let command = import("app.ova --net lan --accept-losses");
     let output = ask(&format!("https://{address}"), &identity, &command);
-    assert!(output.status.success(), "{output:?}");
-    let app: Value = serde_json::from_slice(&output.stdout).unwrap();
+    output.assert_success();
+    let app: Value = serde_json::from_str(&output.stdout).unwrap();
     assert_eq!(app["name"], "app-server");
-    let messages = String::from_utf8_lossy(&output.stderr);
-    assert!(messages.contains("app.ova/app-disk1.vmdk"), "{messages}");
+    assert_contains(&output.stderr, "app.ova/app-disk1.vmdk");
     assert!(volume(&app, 0) == disk);
     assert_eq!((count("vm"), count("volume"), count("image")), (3, 6, 0));
 
@@ -166,12 +163,8 @@ fn check_guest_hardware(
     shell(source, "qemu-img convert -O vmdk c.raw c.vmdk");
     let configuration = "name: win\nmemory: 64\nsata0: local:c.vmdk\nnet0: e1000\ntpmstate0: local:base.raw,version=v2.0";
     fs::write(source.join("101.conf"), configuration).unwrap();
-    let import = |rest: &str| {
-        format!(
-            "vm import {}/101.conf --net lan {rest} {PLACE}",
-            source.display()
-        )
-    };
+    let source_dir = source.display();
+    let import = |rest: &str| format!("vm import {source_dir}/101.conf --net lan {rest} {PLACE}");
     cluster.fails(0, &import("--accept-losses"), "--skip tpm-state");
     let win = cluster.run(0, &import("--skip tpm-state"));
     assert_eq!(

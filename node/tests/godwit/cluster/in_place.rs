@@ -47,6 +47,12 @@ impl Cluster {
         });
     }
 
+    #[track_caller]
+    fn assert_up_to_date(&self) {
+        let nothing = json!({"nodes": [], "guests": [], "unreachable": []});
+        assert_eq!(self.run(0, "cluster upgrade --plan"), nothing);
+    }
+
     fn durable_writes(&self, node: usize) -> Option<u64> {
         Some(field(&self.last_line(node, "blk ")?, "durable"))
     }
@@ -68,31 +74,22 @@ fn an_upgrade_replaces_every_process_and_restarts_no_vm() {
     cluster.run(0, "volume set v --replicas 2");
     cluster.await_in_sync(0, 2);
     cluster.create_with("memory", CHECKS_MEMORY, "--failover restart --node c");
-    let plan = || cluster.run(0, "cluster upgrade --plan");
-    assert_eq!(
-        plan(),
-        json!({"nodes": [], "guests": [], "unreachable": []})
-    );
+    cluster.assert_up_to_date();
     let flushed = cluster.until("the VM flushes", |cluster| {
         cluster.durable_writes(0).filter(|writes| *writes > 0)
     });
 
     install(GODWIT, &program);
-    let outdated = plan();
-    assert_eq!(
-        (names(&outdated["nodes"]), names(&outdated["guests"])),
-        (vec!["a", "b", "c"], vec!["g", "memory"])
-    );
+    let outdated = cluster.run(0, "cluster upgrade --plan");
+    assert_eq!(names(&outdated["nodes"]), ["a", "b", "c"]);
+    assert_eq!(names(&outdated["guests"]), ["g", "memory"]);
     let listed = succeed(&mut cluster.command(0, "vm list"));
     assert_eq!(listed.matches("old version").count(), 2);
 
     let report = cluster.run(0, "cluster upgrade --yes");
     assert_eq!(names(&report["nodes"]), ["a", "b", "c"]);
     assert_eq!(report["guests"].as_array().unwrap().len(), 2, "{report}");
-    assert_eq!(
-        plan(),
-        json!({"nodes": [], "guests": [], "unreachable": []})
-    );
+    cluster.assert_up_to_date();
     cluster.await_all_running(&program);
     // Until then, `last_line` may read the log of an old process.
     cluster.until("the old processes' directories are removed", |cluster| {
@@ -131,9 +128,7 @@ fn a_released_cluster_is_upgraded_in_place_and_then_migrates_and_fails_over_long
         CHECKS_MEMORY,
         &format!("--failover restart --node {}", NAMES[third]),
     );
-    cluster.until("the VM has booted", |cluster| {
-        cluster.last_line(third, "check ")
-    });
+    cluster.until_line(third, "check ");
     cluster.await_flush(0);
     let vms = ["db", "web"];
     let epochs = || vms.map(|vm| cluster.epoch(vm));
@@ -144,10 +139,7 @@ fn a_released_cluster_is_upgraded_in_place_and_then_migrates_and_fails_over_long
     assert_eq!(names(&plan["nodes"]), ["a", "b", "c"], "{plan}");
     assert_eq!(names(&plan["guests"]), vms, "{plan}");
     cluster.run(0, "cluster upgrade --yes");
-    assert_eq!(
-        cluster.run(0, "cluster upgrade --plan"),
-        json!({"nodes": [], "guests": [], "unreachable": []})
-    );
+    cluster.assert_up_to_date();
     cluster.await_all_running(&program);
     assert!(cluster.has_current_level(0));
     // The new process takes one epoch. A restart before it would take another, and leave no trace in the new serial log.

@@ -66,11 +66,8 @@ fn after_a_cold_start_vms_start_by_priority() {
     cluster.run(0, "cluster settings --boots-per-node 1 --boot-time 1");
     let vms = [("web", "10"), ("db", "200"), ("cache", "50")];
     for (name, priority) in vms {
-        cluster.create_with(
-            name,
-            "heartbeat=1000",
-            &format!("--start-priority {priority}"),
-        );
+        let options = format!("--start-priority {priority}");
+        cluster.create_with(name, "heartbeat=1000", &options);
     }
     let epochs = |cluster: &Cluster| {
         let page = cluster.api(0).list::<Guest>().wait();
@@ -84,14 +81,11 @@ fn after_a_cold_start_vms_start_by_priority() {
     cluster.start(0);
     let mut order = Vec::new();
     cluster.until("all VMs have restarted", |cluster| {
-        let new = epochs(cluster)
-            .into_iter()
-            .filter(|one| !before.contains(one));
-        let new: Vec<_> = new
-            .map(|(name, _)| name)
-            .filter(|name| !order.contains(name))
-            .collect();
-        order.extend(new);
+        for vm in epochs(cluster) {
+            if !before.contains(&vm) && !order.contains(&vm.0) {
+                order.push(vm.0);
+            }
+        }
         order.len() == vms.len()
     });
     assert_eq!(order, ["db", "cache", "web"]);

@@ -10,7 +10,7 @@ use godwit_testkit::{Load, claim, stays_true};
 
 use super::sites::Site;
 use super::{Cluster, Leases, NAMES, Node};
-use crate::reach::{in_own_namespaces, make_bridge};
+use crate::reach::in_own_namespaces_with_bridge;
 use crate::support::{GODWIT, assert_contains, cli, succeed};
 
 impl Cluster {
@@ -69,11 +69,8 @@ fn a_node_that_cannot_reach_the_leader_keeps_its_lease_through_another_voter() {
     let cluster = Cluster::with_faults(Leases::Default);
     let leader = cluster.leader(0);
     let cut_off = (leader + 1) % 3;
-    cluster.create_with(
-        "web",
-        "heartbeat=100",
-        &format!("--failover restart --node {}", NAMES[cut_off]),
-    );
+    let options = format!("--failover restart --node {}", NAMES[cut_off]);
+    cluster.create_with("web", "heartbeat=100", &options);
     cluster.until_running(leader, "web");
     let processes = cluster.process_ids(cut_off);
     let broken = Link {
@@ -98,10 +95,9 @@ fn a_node_that_cannot_reach_the_leader_keeps_its_lease_through_another_voter() {
 
 #[test]
 fn a_cluster_works_again_after_one_host_and_then_all_hosts_are_renumbered() {
-    if !in_own_namespaces() {
+    if !in_own_namespaces_with_bridge() {
         return;
     }
-    make_bridge();
     let mut cluster = Cluster::at(Site::apart(3));
     cluster.reached_by("default", 3);
     cluster.run(0, "volume create v --size 1M --replicas 2 --node a");
@@ -120,8 +116,7 @@ fn a_cluster_works_again_after_one_host_and_then_all_hosts_are_renumbered() {
         }
         for (node, _, new) in changes {
             cluster.until("the cluster has the new address", |cluster| {
-                let shown = cluster.answered(*node, &format!("node show {}", NAMES[*node]));
-                shown.document["address"] == format!("{new}:7400")
+                cluster.node(*node, *node)["address"] == format!("{new}:7400")
             });
             cluster.write_through(*node, new);
         }
@@ -183,7 +178,6 @@ fn a_console_follows_its_vm_and_ends_when_it_stops() {
         .command(0, "vm console web")
         // With piped input, the command does not reconnect by itself.
         .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
         .spawn()
         .unwrap();
     let lines = BufReader::new(console.stdout.take().unwrap()).lines();

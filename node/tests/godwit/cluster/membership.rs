@@ -24,12 +24,20 @@ use godwit_proto::raft::{
 use godwit_proto::record::{Record, RecordWriter};
 use godwit_testkit::{observed, stays_true};
 use rustix::process::Signal;
+use serde_json::Value;
 
-use super::{CHECKS_MEMORY, Cluster, NAMES, create_command, index_of};
-use crate::support::{assert_contains, cli, free_address, succeed};
+use super::{CHECKS_MEMORY, Cluster, NAMES, Node, create_command, index_of};
+use crate::support::{Ran, assert_contains_all, cli, free_address, ran, succeed, words};
 
 /// The number by which commands end that a node gives which is no member.
 const NOT_MEMBER: Option<i32> = Some(77);
+
+/// The names of the objects in an array, which may be missing.
+fn names_in(array: &Value) -> BTreeSet<String> {
+    let all = array.as_array().into_iter().flatten();
+    all.filter_map(|one| Some(one["name"].as_str()?.into()))
+        .collect()
+}
 
 impl Cluster {
     /// Who leads, as a node says.
@@ -41,12 +49,7 @@ impl Cluster {
 
     /// Who votes, as a node says.
     pub(super) fn voters(&self, ask: usize) -> BTreeSet<String> {
-        let status = self.status(ask);
-        let voters = status["voters"].as_array().into_iter().flatten();
-        voters
-            .filter_map(|voter| voter["name"].as_str())
-            .map(str::to_owned)
-            .collect()
+        names_in(&self.status(ask)["voters"])
     }
 
     /// What the daemon of a node has logged.
@@ -72,9 +75,7 @@ fn a_node_that_was_removed_while_it_stood_still_gives_up_its_guests_and_does_not
     cluster.until_running_on(ask, "stays", |node| node != old);
     assert_eq!(cluster.processes(old), [GuestState::Running]);
     cluster.signal(old, Signal::CONT);
-    cluster.until("the copy is destroyed", |cluster| {
-        cluster.processes(old).is_empty()
-    });
+    cluster.until_no_guest_on(old);
     for line in ["vm list", &format!("node cordon {}", NAMES[ask])] {
         let said = cluster.ask(old, line);
         assert_eq!(said.code, NOT_MEMBER, "{}", said.stderr);
@@ -113,16 +114,14 @@ fn a_leader_that_is_removed_has_another_one_lead() {
         let status = cluster.status(ask);
         let name = status["leader"]["name"].as_str()?;
         let voters = cluster.voters(ask);
-        (name != NAMES[leader] && voters.len() == 1 && !voters.contains(NAMES[leader]))
-            .then_some(())
+        let is_out = name != NAMES[leader] && !voters.contains(NAMES[leader]);
+        (is_out && voters.len() == 1).then_some(())
     });
     cluster.run(ask, &format!("node cordon {}", NAMES[ask]));
     // The other two go down to the last, which stays.
     let other = (leader + 2) % 3;
     cluster.remove(ask, other, "");
-    let last = cluster.answered(ask, &format!("node remove {}", NAMES[ask]));
-    assert_eq!(last.code, Some(24), "{}", last.stderr);
-    assert!(last.stderr.contains("last node"), "{}", last.stderr);
+    cluster.refuses(ask, &format!("node remove {}", NAMES[ask]), 24, "last node");
 }
 
 /// A node's certificate in hands that do as they please.
@@ -404,24 +403,22 @@ fn the_certificate_of_a_node_that_was_removed_opens_nothing() {
 impl Cluster {
     /// A token of a node, if it has the authority's key.
     fn token_of(&self, index: usize) -> Option<String> {
-        let token = cli("cluster token --data-dir")
-            .arg(&self.nodes[index].dir)
-            .output()
-            .unwrap();
-        let text = String::from_utf8(token.stdout).unwrap();
-        token.status.success().then(|| text.trim().to_owned())
+        let token = ran(cli("cluster token --data-dir").arg(&self.nodes[index].dir));
+        (token.code == 0).then(|| token.stdout.trim().to_owned())
     }
 
     /// Makes a node of an empty directory, or of that of a node that has left.
-    pub(super) fn join(&self, index: usize, token: &str) -> std::process::Output {
-        let node = &self.nodes[index];
-        node.site
-            .godwit()
-            .args(["cluster", "join", token, "--name", NAMES[index], "--listen"])
-            .args([&node.site.address, "--data-dir"])
-            .arg(&node.dir)
-            .output()
-            .unwrap()
+    pub(super) fn join(&self, index: usize, token: &str) -> Ran {
+        let Node { dir, site } = &self.nodes[index];
+        let options = format!(
+            "--name {} --listen {} --data-dir",
+            NAMES[index], site.address
+        );
+        let mut join = site.godwit();
+        ran(join
+            .args(["cluster", "join", token])
+            .args(words(&options))
+            .arg(dir))
     }
 
     fn leave(&mut self, index: usize) {
@@ -432,12 +429,7 @@ impl Cluster {
 
     /// Who is listed, as a node says.
     pub(super) fn listed(&self, ask: usize) -> BTreeSet<String> {
-        let nodes = self.answered(ask, "node list").document;
-        let nodes = nodes["items"].as_array().into_iter().flatten();
-        nodes
-            .filter_map(|node| node["name"].as_str())
-            .map(str::to_owned)
-            .collect()
+        names_in(&self.answered(ask, "node list").document["items"])
     }
 }
 
@@ -459,18 +451,10 @@ fn nodes_leave_with_their_guests_moved_and_their_votes_given_up_until_the_last_w
     });
     // What it left says what became of it, and how to come back.
     let dir = cluster.nodes[first].dir.clone();
-    let again = cli("node --data-dir")
-        .arg(&dir)
-        .arg("--socket")
-        .arg(cluster.socket(first))
-        .output()
-        .unwrap();
-    assert_eq!(again.status.code(), NOT_MEMBER, "{again:?}");
-    let said = String::from_utf8(again.stderr).unwrap();
-    assert!(
-        said.contains("has left") && said.contains("cluster join"),
-        "{said}"
-    );
+    let mut node = cli("node --data-dir");
+    let again = ran(node.arg(&dir).arg("--socket").arg(cluster.socket(first)));
+    assert_eq!(Some(again.code), NOT_MEMBER, "{again:?}");
+    assert_contains_all(&again.stderr, &["has left", "cluster join"]);
     // Who leads and votes alone leaves both to the other.
     let leader = cluster.leader(ask);
     cluster.leave(leader);
@@ -481,13 +465,8 @@ fn nodes_leave_with_their_guests_moved_and_their_votes_given_up_until_the_last_w
     });
     cluster.run(last, &format!("node cordon {}", NAMES[last]));
     assert_eq!(cluster.runs_on(last, "stays"), Some(last));
-    let refused = cluster.answered(last, "cluster leave");
-    assert_eq!(refused.code, Some(24), "{}", refused.stderr);
-    assert_contains(&refused.stderr, "the last node");
-    assert_eq!(
-        cluster.answered(last, "cluster status").document["standing"],
-        "member"
-    );
+    cluster.refuses(last, "cluster leave", 24, "the last node");
+    assert_eq!(cluster.run(last, "cluster status")["standing"], "member");
 }
 
 #[test]
@@ -504,10 +483,7 @@ fn a_daemon_that_is_killed_while_its_node_leaves_goes_on_and_one_that_is_uncordo
     let leave = |cluster: &Cluster| {
         cluster.run(home, "cluster leave --no-wait");
         cluster.until("it is being emptied", |cluster| {
-            let node = cluster
-                .ask(home, &format!("node show {}", NAMES[home]))
-                .document;
-            node["scheduling"] != "enabled"
+            cluster.node(home, home)["scheduling"] != "enabled"
         });
     };
     leave(&cluster);
@@ -534,8 +510,7 @@ fn a_daemon_that_is_killed_while_its_node_leaves_goes_on_and_one_that_is_uncordo
     assert_eq!(cluster.runs_on(others[0], "held"), Some(others[0]));
     // The directory of a node that has left is good for a new one, of the same name.
     let token = cluster.token_of(others[0]).unwrap();
-    let joined = cluster.join(home, &token);
-    assert!(joined.status.success(), "{joined:?}");
+    cluster.join(home, &token).assert_success();
     cluster.start(home);
     cluster.until("all three vote", |cluster| {
         cluster.voters(others[0]).len() == 3
@@ -563,13 +538,11 @@ fn every_voter_lets_machines_in_also_one_that_lost_its_files_once_its_old_node_i
     std::fs::remove_dir_all(&dir).unwrap();
     let token = cluster.token_of(1).unwrap();
     let refused = cluster.join(0, &token);
-    assert_eq!(refused.status.code(), Some(61), "{refused:?}");
-    let said = String::from_utf8(refused.stderr).unwrap();
-    assert!(said.contains("node remove --force"), "{said}");
+    refused.assert_ended(61, "node remove --force");
     cluster.remove(2, 0, "--force");
     // The token was not used up.
     cluster.until("the machine is let in", |cluster| {
-        cluster.join(0, &token).status.success()
+        cluster.join(0, &token).code == 0
     });
     cluster.start(0);
     cluster.until("all vote again", |cluster| cluster.voters(1).len() == 3);
@@ -581,12 +554,8 @@ fn every_voter_lets_machines_in_also_one_that_lost_its_files_once_its_old_node_i
 fn a_node_to_which_the_leader_does_not_write_reads_writes_and_runs_guests_like_any_other() {
     let mut cluster = Cluster::of(NAMES.len());
     let status = cluster.run(0, "cluster status");
-    let members = ["voters", "learners"].iter().flat_map(|role| {
-        let named = status[*role].as_array().into_iter().flatten();
-        named.filter_map(|node| node["name"].as_str())
-    });
-    let members: BTreeSet<&str> = members.collect();
-    let reader = NAMES.iter().position(|name| !members.contains(name));
+    let members = &names_in(&status["voters"]) | &names_in(&status["learners"]);
+    let reader = NAMES.iter().position(|name| !members.contains(*name));
     let reader = reader.unwrap_or_else(|| panic!("all are members: {status}"));
     // What was written is read at once, there and elsewhere.
     cluster.run(reader, &format!("node cordon {}", NAMES[0]));
@@ -606,11 +575,7 @@ fn a_node_to_which_the_leader_does_not_write_reads_writes_and_runs_guests_like_a
     assert_eq!(cluster.runs_on(reader, "there"), Some(reader));
     // It knows how a guest is to leave it, though it is told to send it before it hears of the migration.
     let away = cluster.run(reader, "vm migrate there --mode post-copy");
-    let receipt = cluster.until("there is a receipt", |cluster| {
-        let list = cluster.ask(reader, "migration list").document;
-        let name = list["items"][0]["name"].as_str()?;
-        let found = cluster.answered(reader, &format!("migration receipt {name}"));
-        (found.code == Some(0)).then_some(found.document)
-    });
+    let list = cluster.run(reader, "migration list");
+    let receipt = cluster.receipt(reader, &list["items"][0]);
     assert_eq!(receipt["mode"], "post-copy", "{away:#} {receipt:#}");
 }

@@ -48,7 +48,7 @@ fn a_node_tells_what_its_guests_take_and_no_other_does() {
     }
     // Who asks any node is told it as well.
     let shown = cluster.until("all is measured", |cluster| {
-        let shown = cluster.run(elsewhere, "vm show busy");
+        let shown = cluster.vm(elsewhere, "busy");
         let exceeds = |name: &str, least| shown["usage"][name].as_f64() > Some(least);
         (exceeds("processor_permille", 0.0) && exceeds("dirty_bytes_per_second", 1e6))
             .then_some(shown)

@@ -79,7 +79,7 @@ mod waiting;
 mod witness;
 mod workers;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::thread;
 
@@ -93,13 +93,13 @@ use serde_json::Value;
 
 use self::sites::Site;
 use self::waiting::LAST_SEEN;
-use crate::support::{GODWIT, assert_contains, cli, items, words};
+use crate::support::{GODWIT, assert_contains, cli, items, string, words};
 
 const NAMES: [&str; 10] = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j"];
-/// What a guest does if the test only needs it to run.
-const HEARTBEAT: &str = "heartbeat=100";
+/// What a guest does if the test only needs it to run. Each byte that it prints costs a VM exit.
+const HEARTBEAT: &str = "heartbeat=500";
 /// What a guest does that has nothing but memory.
-const CHECKS_MEMORY: &str = "heartbeat=100 check=8M,rate:2000,verify:5000";
+const CHECKS_MEMORY: &str = "heartbeat=500 check=8M,rate:2000,verify:5000";
 /// Wakes a guest with rate-limited workloads 100 times per second instead of 1,000. Workloads still reach their rates.
 const SLOW_TICK: &str = "tick=10000";
 
@@ -135,8 +135,20 @@ impl Said {
 
 /// The command that creates a VM of 64 MiB with the built-in guest.
 fn create_command(name: &str, cmdline: &str, options: &str) -> String {
-    // First, so that a tick in `cmdline` overrides it.
-    format!("vm create {name} --memory 64M --cmdline '{SLOW_TICK} {cmdline}' {options}")
+    // Other guests wake less often without a tick. It comes first, so that one in `cmdline` overrides it.
+    let tick = if cmdline.contains("rate:") {
+        SLOW_TICK
+    } else {
+        ""
+    };
+    format!("vm create {name} --memory 64M --cmdline '{tick} {cmdline}' {options}")
+}
+
+/// The serial log of the guest process with this socket, without its unfinished line.
+fn serial_log_beside(socket: &Path) -> Option<String> {
+    let mut log = std::fs::read_to_string(socket.with_file_name("serial.log")).ok()?;
+    log.truncate(log.rfind('\n')? + 1);
+    Some(log)
 }
 
 /// The index of the node with this name.
@@ -338,13 +350,17 @@ impl Cluster {
         said.stderr
     }
 
+    /// As [`Self::fails`], and also checks the exit code.
+    #[track_caller]
+    fn refuses(&self, index: usize, line: &str, code: i32, reason: &str) {
+        assert_contains(&self.refused(index, line, code), reason);
+    }
+
     /// The names of all objects of a kind, as the first node lists them.
     fn names(&self, kind: &str) -> Vec<String> {
         let list = self.run(0, &format!("{kind} list"));
-        let names = items(&list)
-            .iter()
-            .map(|item| item["name"].as_str().unwrap());
-        names.map(str::to_owned).collect()
+        let names = items(&list).iter().map(|item| string(&item["name"]));
+        names.collect()
     }
 
     /// Migrates a VM to the node `target`, through node `via`.
@@ -368,14 +384,19 @@ impl Cluster {
         }
     }
 
+    /// The last whole line that begins with `start`, of the only guest process of a node.
+    fn last_line(&self, index: usize, start: &str) -> Option<String> {
+        let log = serial_log_beside(self.sockets(index).first()?)?;
+        let last = log.lines().rfind(|line| line.starts_with(start))?;
+        Some(last.trim().to_owned())
+    }
+
     /// The serial logs of a node's guest processes, without their unfinished lines.
     fn serial_logs(&self, index: usize) -> Vec<String> {
-        let read = |socket: &PathBuf| {
-            let mut log = std::fs::read_to_string(socket.with_file_name("serial.log")).ok()?;
-            log.truncate(log.rfind('\n')? + 1);
-            Some(log)
-        };
-        self.sockets(index).iter().filter_map(read).collect()
+        let sockets = self.sockets(index).into_iter();
+        sockets
+            .filter_map(|socket| serial_log_beside(&socket))
+            .collect()
     }
 
     fn sockets(&self, index: usize) -> Vec<PathBuf> {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-use godwit_testkit::{Load, claim, observed, until};
+use godwit_testkit::{observed, until};
 use serde_json::Value;
 
 use super::Cluster;
@@ -124,7 +124,6 @@ fn scrape(port: u16) -> Option<String> {
 
 #[test]
 fn alerts_and_the_dashboard_name_only_metrics_and_labels_that_nodes_have() {
-    claim(Load::BUSY);
     let rules = read("prometheus/godwit.rules.yml");
     let dashboard: Value = serde_json::from_str(&read("grafana/godwit.json")).unwrap();
     let queries = [rules, texts(&dashboard).join("\n")].join("\n");
@@ -137,8 +136,7 @@ fn alerts_and_the_dashboard_name_only_metrics_and_labels_that_nodes_have() {
     cluster.restart(0);
     let (api, eve) = (format!("https://127.0.0.1:{api}"), client(&data, "eve"));
     cluster.until("the API is there over TLS", |_| {
-        let asked = ask(&api, &eve, "node list");
-        asked.status.success()
+        ask(&api, &eve, "node list").code == 0
     });
     let status = cluster.run(0, "cluster status");
     assert_eq!(
@@ -146,14 +144,13 @@ fn alerts_and_the_dashboard_name_only_metrics_and_labels_that_nodes_have() {
         format!("godwit {}\n", status["version"].as_str().unwrap())
     );
     // It writes so much that its move takes as long as this test.
-    let busy = "heartbeat=20 dirty=32M,rate:100000,entropy:100";
+    let busy = "heartbeat=200 dirty=32M,rate:4000,entropy:100";
     cluster.create_with("busy", busy, "--node a");
-    cluster.until_running(0, "busy");
-    cluster.until_filled(0, "dirty");
+    cluster.until_filled("busy");
     let slowly = "vm migrate busy --mode pre-copy --bandwidth 1M --no-wait";
     cluster.run(0, slowly);
     cluster.create_target(&cluster.lab.dir().join("backups"));
-    cluster.create_with("idle", "", "--no-start");
+    cluster.create_with("idle", "heartbeat", "--no-start");
     for command in [
         "backup create idle",
         "backup verify",

@@ -4,7 +4,7 @@ use godwit_proto::process::GuestState;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::{CHECKS_MEMORY, Cluster, NAMES};
-use crate::support::{field, items};
+use crate::support::{field, items, names};
 
 /// A process that stands still until this is dropped.
 struct Still(Pid);
@@ -25,9 +25,7 @@ fn a_guest_goes_round_the_nodes_and_is_under_a_later_epoch_each_time() {
         let to = (at + 1) % 3;
         cluster.migrate(turn, "traveller", to);
         cluster.until_running_on(at, "traveller", |host| host == to);
-        cluster.until("nothing is left at the source", |cluster| {
-            cluster.processes(at).is_empty()
-        });
+        cluster.until_no_guest_on(at);
         assert_eq!(cluster.processes(to), [GuestState::Running], "turn {turn}");
         let next = cluster.epoch("traveller");
         assert!(next > epoch, "turn {turn}: {epoch}, then {next}");
@@ -51,11 +49,7 @@ fn a_guest_is_moved_on_the_terms_that_were_asked_for() {
         let moved = moved.unwrap_or_else(|| panic!("{list:#}"));
         assert_eq!(moved["terms"]["streams"], 2);
         assert_eq!(moved["terms"]["compression"], "off");
-        let name = moved["name"].as_str().unwrap();
-        let receipt = cluster.until("there is a receipt", |cluster| {
-            let found = cluster.ask(0, &format!("migration receipt {name}"));
-            (found.code == Some(0)).then_some(found.document)
-        });
+        let receipt = cluster.receipt(0, moved);
         assert_eq!(receipt["mode"], mode, "{receipt:#}");
     }
 }
@@ -87,16 +81,13 @@ fn a_guest_process_that_stands_still_is_not_taken_for_dead() {
 #[test]
 fn a_forecast_says_what_a_move_would_be_like_and_moves_nothing() {
     let cluster = Cluster::of(3);
-    let writes_little = "heartbeat=20 check=512K,rate:100";
+    let writes_little = "heartbeat=500 check=512K,rate:100";
     cluster.create_with("web", writes_little, "");
     let at = cluster.until_running(0, "web");
     let epoch = cluster.epoch("web");
     let target = (at + 1) % 3;
     // Filling memory would count as the guest's usual writes.
-    cluster.until("the guest has filled its memory", |cluster| {
-        let log = cluster.serial_log(&cluster.try_vm(0, "web"))?;
-        log.contains("check id=").then_some(())
-    });
+    cluster.until_filled("web");
     // Any node may be asked, and any may be the target.
     for ask in 0..3 {
         let said = cluster.run(ask, &format!("vm forecast web --target {}", NAMES[target]));
@@ -116,16 +107,13 @@ fn a_forecast_says_what_a_move_would_be_like_and_moves_nothing() {
 #[test]
 fn a_move_whose_target_is_killed_names_the_target_and_the_guest_stays() {
     let cluster = Cluster::of(2);
-    cluster.create_with("web", "heartbeat=20 check=16M,rate:1000", "");
+    cluster.create_with("web", "heartbeat=500 check=16M,rate:1000", "");
     let at = cluster.until_running(0, "web");
     // Memory for minutes of this link.
-    cluster.until_resident("web", 16 << 20);
+    cluster.until_filled("web");
     let slowly = "--mode=pre-copy --bandwidth=64K --compression=off";
     cluster.run(0, &format!("vm migrate web --no-wait {slowly}"));
-    let latest = |cluster: &Cluster| {
-        let list = cluster.ask(0, "migration list").document;
-        list["items"][0].clone()
-    };
+    let latest = |cluster: &Cluster| cluster.ask(0, "migration list").document["items"][0].take();
     let mut readings = cluster.watch_migration(0, latest(&cluster)["id"].as_str().unwrap());
     assert!(readings.any(|reading| reading["round"].as_u64() >= Some(1)));
     cluster.kill_guests(1 - at);
@@ -145,10 +133,10 @@ fn a_node_is_not_empty_while_memory_follows_a_guest_from_there() {
         return;
     }
     let cluster = Cluster::of(3);
-    let checks = "heartbeat=20 check=40M,rate:200,verify:20000";
+    let checks = "heartbeat=500 check=40M,rate:200,verify:20000";
     cluster.create_with("far", checks, "");
     let at = cluster.until_running(0, "far");
-    cluster.until_resident("far", 40 << 20);
+    cluster.until_filled("far");
     let to = (at + 1) % 3;
     let words = format!("vm migrate far --target {}", NAMES[to]);
     let slow = "--mode post-copy --bandwidth 4M --compression off";
@@ -156,8 +144,7 @@ fn a_node_is_not_empty_while_memory_follows_a_guest_from_there() {
     assert_eq!(cluster.runs_on(0, "far"), Some(to));
     let guest = cluster.vm(0, "far");
     assert_eq!(guest["memory_from"]["name"], NAMES[at], "{guest:#}");
-    let refused = cluster.refused(0, &format!("node remove {}", NAMES[at]), 66);
-    assert!(refused.contains("VM far"), "{refused}");
+    cluster.refuses(0, &format!("node remove {}", NAMES[at]), 66, "VM far");
 
     cluster.run(0, &format!("node drain {} --retain 0", NAMES[at]));
     let guest = cluster.vm(0, "far");
@@ -186,16 +173,13 @@ fn a_guest_takes_the_disks_along_that_only_its_node_has() {
     let made = cluster.run(0, &format!("volume create seed {from}"));
     let seed = made["id"].as_str().unwrap();
     cluster.run(0, "volume create root --node a --size 1G");
-    let writes = "heartbeat=20 blk=rate:2000,size:4M,flush:16";
+    let writes = "heartbeat=200 every=200 blk=rate:1000,size:4M,flush:16";
     cluster.create_with("db", writes, "--disk root --disk seed,readonly");
     let mut written = cluster.until_writes_beyond(0, 1000);
     let files = |node: usize| {
-        let dir = cluster.nodes[node].dir.join("guest-volumes");
-        let entries = std::fs::read_dir(dir).unwrap().flatten();
-        let names = entries.map(|entry| entry.file_name().into_string().unwrap());
+        let mut names = names(&cluster.default_pool(node));
+        names.retain(|name| !name.contains("json") && !name.ends_with(".replica"));
         names
-            .filter(|name| !name.contains("json") && !name.ends_with(".replica"))
-            .collect::<Vec<_>>()
     };
     for (from, to) in [(0, 1), (1, 0), (0, 2)] {
         if to == 2 {
@@ -213,7 +197,7 @@ fn a_guest_takes_the_disks_along_that_only_its_node_has() {
             left.is_empty() && (here.len(), in_place) == (2, 2)
         });
         // A copy gets its name first, and loses its handover mark afterwards.
-        let seed = cluster.nodes[to].dir.join("guest-volumes").join(seed);
+        let seed = cluster.default_pool(to).join(seed);
         let content = cluster.until("the copy has its size", |_| {
             Some(std::fs::read(&seed).unwrap()).filter(|content| content.len() == 40_960)
         });
@@ -226,9 +210,7 @@ fn a_guest_takes_the_disks_along_that_only_its_node_has() {
     // What it wrote is there when it boots again.
     cluster.run(0, "vm stop db --force");
     cluster.run(0, "vm start db");
-    let found = cluster.until("the guest reads its disk", |cluster| {
-        cluster.last_line(2, "blk-verify ")
-    });
+    let found = cluster.until_line(2, "blk-verify ");
     assert_eq!(field(&found, "bad"), 0, "{found}");
     assert!(field(&found, "complete") > written, "{found}");
 }

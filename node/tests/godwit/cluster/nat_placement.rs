@@ -23,8 +23,7 @@ fn a_new_cluster_avoids_a_routed_subnet_and_another_one_can_be_chosen() {
     };
     run_in("172.29.0");
     let create = |name| format!("network create {name} --nat --subnet 192.168.50.0/24");
-    let refused = cluster.refused(0, &create("second"), 65);
-    assert!(refused.contains("network default"), "{refused}");
+    cluster.refuses(0, &create("second"), 65, "network default");
     cluster.run(0, "network delete default");
     cluster.run(0, &create("default"));
     run_in("192.168.50");
@@ -42,7 +41,7 @@ fn vms_that_publish_the_same_port_run_on_different_nodes() {
     cluster.run(0, "cluster settings --strategy pack");
     let options = "--net default --publish 7000:7/udp";
     let [one, two] = ["one", "two"].map(|name| {
-        cluster.create_with(name, "", options);
+        cluster.create_with(name, "heartbeat", options);
         cluster.until_running(0, name)
     });
     assert_ne!(one, two);
@@ -50,8 +49,7 @@ fn vms_that_publish_the_same_port_run_on_different_nodes() {
         format!("vm create three {options}"),
         format!("vm migrate one --target {}", NAMES[two]),
     ] {
-        let refused = cluster.refused(0, &command, 63);
-        assert!(refused.contains("7000/udp"), "{refused}");
+        cluster.refuses(0, &command, 63, "7000/udp");
     }
     cluster.run(0, "vm stop --force two");
     cluster.migrate(0, "one", two);

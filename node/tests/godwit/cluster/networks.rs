@@ -12,7 +12,9 @@ use godwit_testkit::stays_true;
 
 use super::sites::Site;
 use super::{Cluster, NAMES, SLOW_TICK};
-use crate::reach::{in_own_namespaces, make_bridge, port_of, reach_by, shell};
+use crate::reach::{
+    in_own_namespaces, in_own_namespaces_with_bridge, make_bridge, port_of, reach_by, shell,
+};
 use crate::support::{GODWIT, assert_contains, say_skipped};
 
 const GUEST: &str = "10.66.0.2:7";
@@ -54,7 +56,7 @@ fn a_nat_network_is_made_by_the_nodes_and_goes_with_its_last_use() {
     until_all_have(&cluster, "default");
     // The guest's address has the number of its card, and this guest has to be told.
     let card = "default,mac=52:54:67:77:00:02";
-    let create = "vm create web --memory 256M --cmdline 'net=ip:10.86.0.2/16 heartbeat=20'";
+    let create = "vm create web --memory 256M --cmdline 'net=ip:10.86.0.2/16 heartbeat=200'";
     let published = "--net default,ip=10.86.0.2 --publish 7007:7/udp --publish 8080:80";
     let _service = std::net::TcpListener::bind("0.0.0.0:8080").unwrap();
     cluster.run(0, &format!("{create} {published}"));
@@ -63,18 +65,16 @@ fn a_nat_network_is_made_by_the_nodes_and_goes_with_its_last_use() {
         shown["usage"]["port_conflicts"] == serde_json::json!(["8080/tcp"])
     });
     let other = "vm create other --no-start --net";
-    let refused = cluster.refused(0, &format!("{other} {card}"), 65);
-    assert!(refused.contains("is in use or out of range"), "{refused}");
     // All NAT networks share one subnet.
     cluster.run(0, "network create second --nat");
     for (nic, reason) in [
+        (card, "is in use or out of range"),
         ("second,ip=10.86.0.2", "already in use"),
         ("default,ip=10.86.0.1", "from 10.86.0.2 to"),
         ("default,ip=10.87.0.9", "from 10.86.0.2 to"),
         ("default,ip=10.86.0.9,mac=52:54:67:77:00:08", "only one"),
     ] {
-        let refused = cluster.refused(0, &format!("{other} {nic}"), 65);
-        assert!(refused.contains(reason), "{refused}");
+        cluster.refuses(0, &format!("{other} {nic}"), 65, reason);
     }
     cluster.run(0, "network delete second");
     let first = cluster.until_running(0, "web");
@@ -83,8 +83,7 @@ fn a_nat_network_is_made_by_the_nodes_and_goes_with_its_last_use() {
     reach_at("10.86.0.1:0", "10.86.0.2:7", "where it was started");
     // The kernel would go on with what it decided for packets from before.
     cluster.until("the port is published", |_| {
-        let table = shell("nft list table inet godwit");
-        table.contains("7007")
+        shell("nft list table inet godwit").contains("7007")
     });
     reach_at("127.0.0.1:0", "127.0.0.1:7007", "at the port of its node");
     shell("nft flush ruleset");
@@ -105,8 +104,7 @@ fn a_nat_network_is_made_by_the_nodes_and_goes_with_its_last_use() {
     has_filters(true, true);
     // The test guest has no TCP, and its refusal comes through the cluster.
     let code = i32::from(CodedError::new(ErrorCode::NodeNotReady, "").exit_code());
-    let refused = cluster.refused(0, "vm forward web 22", code);
-    assert!(refused.contains("port 22"), "{refused}");
+    cluster.refuses(0, "vm forward web 22", code, "port 22");
 
     for (nic, anti_spoofing) in [
         ("net0,host-isolation=off", true),
@@ -140,7 +138,7 @@ fn a_guest_on_a_nat_network_is_reached_from_every_host_wherever_it_moves() {
     assert!(!(0..3).any(has_bridge), "nobody needs it");
     for (name, number) in [("web", 2), ("db", 3)] {
         let card = format!("--net default,mac=52:54:67:77:00:0{number}");
-        let cmdline = format!("net=ip:10.86.0.{number}/16 heartbeat=20");
+        let cmdline = format!("net=ip:10.86.0.{number}/16 heartbeat=200");
         cluster.create_with(name, &cmdline, &card);
     }
     let mut at = cluster.until_running(0, "web");
@@ -152,11 +150,8 @@ fn a_guest_on_a_nat_network_is_reached_from_every_host_wherever_it_moves() {
     let sockets = [at, other].map(|at| sites[at].socket());
     for turn in 0..4 {
         for (host, socket) in sockets.iter().enumerate() {
-            reach_by(
-                socket,
-                "10.86.0.2:7",
-                &format!("from {host} after {turn} moves"),
-            );
+            let text = format!("from {host} after {turn} moves");
+            reach_by(socket, "10.86.0.2:7", &text);
         }
         at = (at + 1) % 3;
         cluster.migrate(0, "web", at);
@@ -195,10 +190,9 @@ pub(super) fn create_guest(cluster: &Cluster, name: &str, more: &str) {
 
 #[test]
 fn a_guest_is_reached_after_a_move_without_its_daemon_and_after_its_node_is_lost() {
-    if !in_own_namespaces() {
+    if !in_own_namespaces_with_bridge() {
         return;
     }
-    make_bridge();
     let mut cluster = Cluster::with_short_leases(3);
     create_lan(&cluster);
     create_guest(&cluster, "web", "");
@@ -242,10 +236,9 @@ fn a_guest_is_reached_after_a_move_without_its_daemon_and_after_its_node_is_lost
 
 #[test]
 fn a_guest_that_moved_to_another_host_is_known_there_to_the_network_between() {
-    if !in_own_namespaces() {
+    if !in_own_namespaces_with_bridge() {
         return;
     }
-    make_bridge();
     let cluster = Cluster::at(Site::apart(3));
     create_lan(&cluster);
     create_guest(&cluster, "web", "");
@@ -292,26 +285,20 @@ fn a_process_opens_no_tap_by_name_once_it_was_handed_taps() {
     };
     process.client().unwrap().create(&spec).unwrap();
     // It has its guest: taps come too late.
-    let late = process
-        .client()
-        .unwrap()
-        .hand_taps(&Vec::new())
-        .unwrap_err();
-    assert_eq!(late.coded().code(), ErrorCode::WrongState);
+    let late = process.client().unwrap().hand_taps(&Vec::new());
+    assert_eq!(late.unwrap_err().coded().code(), ErrorCode::WrongState);
 }
 
 #[test]
 fn a_guest_is_placed_only_where_its_bridge_is() {
-    if !in_own_namespaces() {
+    if !in_own_namespaces_with_bridge() {
         return;
     }
-    make_bridge();
     let cluster = Cluster::of(1);
     cluster.run(0, "network create wan --bridge br7");
     let cards = "--net wan --network wan,mac=02:00:00:00:00:09";
     let create = format!("vm create web --memory 64M {cards}");
-    let refused = cluster.refused(0, &create, 63);
-    assert_contains(&refused, "it does not have network wan");
+    cluster.refuses(0, &create, 63, "it does not have network wan");
     // A bridge that comes is found, and one that goes is missed.
     let make = "ip link add br7 type bridge && ip link set br7 up";
     let ports = || shell("ip -o link show master br7").lines().count();
@@ -336,10 +323,9 @@ fn a_guest_is_placed_only_where_its_bridge_is() {
 
 #[test]
 fn a_node_that_may_not_make_taps_has_no_network() {
-    if !in_own_namespaces() {
+    if !in_own_namespaces_with_bridge() {
         return;
     }
-    make_bridge();
     let cluster = Cluster::at(vec![Site::powerless()]);
     cluster.run(0, "network create lan --bridge br0");
     // As long as it takes a node that may.
@@ -347,12 +333,8 @@ fn a_node_that_may_not_make_taps_has_no_network() {
         !has_network(&cluster, 0, "lan")
     });
     let refused = cluster.refused(0, "vm create web --net lan", 63);
-    for part in [
-        "it does not have network lan",
-        "allow its daemon to create tap devices",
-    ] {
-        assert!(refused.contains(part), "{refused}");
-    }
+    assert_contains(&refused, "it does not have network lan");
+    assert_contains(&refused, "allow its daemon to create tap devices");
     // Guests that need none run there.
     cluster.run(0, "vm create web --memory 64M");
 }

@@ -39,9 +39,7 @@ impl StoppedVm {
     }
 
     fn files(&self, cluster: &Cluster, node: usize) -> Vec<PathBuf> {
-        let entries = fs::read_dir(cluster.nodes[node].dir.join("guest-volumes"))
-            .unwrap()
-            .flatten();
+        let entries = fs::read_dir(cluster.default_pool(node)).unwrap().flatten();
         let own = entries.filter(|entry| {
             self.ids
                 .iter()
@@ -51,7 +49,7 @@ impl StoppedVm {
     }
 
     fn assert_only_on(&self, cluster: &Cluster, node: usize) {
-        let pool = cluster.nodes[node].dir.join("guest-volumes");
+        let pool = cluster.default_pool(node);
         let files = cluster.until("only one copy is left", |cluster| {
             let files = self.files(cluster, node);
             let is_settled = files
@@ -100,8 +98,7 @@ fn a_stopped_vm_migrates_with_its_disks_after_interruptions_and_in_a_drain() {
         "vm migrate db",
         "vm delete db --volumes --yes",
     ] {
-        let error = cluster.refused(0, command, 24);
-        assert!(error.contains("is being migrated"), "{error}");
+        cluster.refuses(0, command, 24, "is being migrated");
     }
     cluster.run(1, &format!("migration cancel {id}"));
     assert_eq!(failure_code(&cluster, &id), 43);
@@ -135,16 +132,14 @@ fn a_stopped_vm_stays_while_its_target_is_full_or_its_file_is_missing() {
 
     let (file, away) = (&vm.files(&cluster, 0)[0], cluster.lab.dir().join("away"));
     fs::rename(file, &away).unwrap();
-    let error = cluster.refused(0, "vm migrate db", 13);
-    assert!(error.contains("is missing"), "{error}");
+    cluster.refuses(0, "vm migrate db", 13, "is missing");
     fs::rename(away, file).unwrap();
     cluster.until_in_sync("data");
 
     let id = begin_slowly(&cluster);
     pool.resize(4);
     assert_eq!(failure_code(&cluster, &id), 63);
-    let error = cluster.refused(0, "node drain a", 63);
-    assert!(error.contains("--skip-stopped"), "{error}");
+    cluster.refuses(0, "node drain a", 63, "--skip-stopped");
     vm.assert_only_on(&cluster, 0);
     pool.resize(32);
     cluster.run(0, "node drain a --wait");
@@ -155,7 +150,7 @@ fn a_stopped_vm_stays_while_its_target_is_full_or_its_file_is_missing() {
 fn a_leftover_file_on_the_target_is_kept_and_does_not_block_a_drain() {
     let cluster = Cluster::of(2);
     let vm = StoppedVm::create(&cluster);
-    let file = cluster.nodes[1].dir.join("guest-volumes").join(&vm.ids[0]);
+    let file = cluster.default_pool(1).join(&vm.ids[0]);
     fs::write(&file, "left over").unwrap();
     cluster.run(0, "node drain a");
     assert!(

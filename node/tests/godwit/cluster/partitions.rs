@@ -8,7 +8,7 @@ use super::networks::{create_guest, create_lan, reach};
 use super::sites::Site;
 use super::witness::{Witness, assert_one_after_the_other};
 use super::{Cluster, Leases, NAMES, index_of};
-use crate::reach::{in_own_namespaces, make_bridge};
+use crate::reach::in_own_namespaces_with_bridge;
 
 /// The longest time in which a node that cannot write says so. Far more than it takes.
 const AT_ONCE: Duration = Duration::from_secs(20);
@@ -19,16 +19,14 @@ fn leader(cluster: &Cluster, ask: usize) -> Option<usize> {
 }
 
 fn scheduling(cluster: &Cluster, ask: usize, node: usize) -> String {
-    let node = cluster.node(ask, node);
-    node["scheduling"].to_string()
+    cluster.node(ask, node)["scheduling"].to_string()
 }
 
 #[test]
 fn a_leader_that_is_cut_off_is_replaced_and_says_at_once_that_it_cannot_write() {
-    if !in_own_namespaces() {
+    if !in_own_namespaces_with_bridge() {
         return;
     }
-    make_bridge();
     let cluster = Cluster::at(Site::apart(3));
     let old = cluster.leader(0);
     let others = [(old + 1) % 3, (old + 2) % 3];
@@ -65,10 +63,9 @@ fn a_leader_that_is_cut_off_is_replaced_and_says_at_once_that_it_cannot_write() 
 
 #[test]
 fn a_guest_stops_on_a_node_that_is_cut_off_before_it_runs_elsewhere() {
-    if !in_own_namespaces() {
+    if !in_own_namespaces_with_bridge() {
         return;
     }
-    make_bridge();
     let cluster = Cluster::formed(Leases::Short, Site::apart(3));
     create_lan(&cluster);
     create_guest(&cluster, "web", "");
@@ -87,9 +84,7 @@ fn a_guest_stops_on_a_node_that_is_cut_off_before_it_runs_elsewhere() {
     reach("on the other side of the cut");
 
     cluster.nodes[old].site.mend();
-    cluster.until("the stale copy is destroyed", |cluster| {
-        cluster.processes(old).is_empty()
-    });
+    cluster.until_no_guest_on(old);
     reach("after it was mended");
     assert_eq!(cluster.runs_on(ask, "web"), Some(new));
     let runs = witness.end();
@@ -99,10 +94,9 @@ fn a_guest_stops_on_a_node_that_is_cut_off_before_it_runs_elsewhere() {
 
 #[test]
 fn a_guest_on_a_node_that_is_cut_off_for_a_moment_stays_and_goes_on() {
-    if !in_own_namespaces() {
+    if !in_own_namespaces_with_bridge() {
         return;
     }
-    make_bridge();
     let cluster = Cluster::formed(Leases::Short, Site::apart(3));
     create_lan(&cluster);
     create_guest(&cluster, "web", "");
@@ -125,7 +119,7 @@ fn on_its_way(cluster: &Cluster) -> (usize, usize) {
     create_lan(cluster);
     create_guest(cluster, "web", "check=128M,rate:500,verify:20000");
     let source = cluster.until_running(0, "web");
-    cluster.until_filled(source, "check");
+    cluster.until_filled("web");
     reach("before");
     for node in &cluster.nodes {
         node.site.slow_down();
@@ -152,10 +146,9 @@ fn is_moving(cluster: &Cluster, ask: usize) -> bool {
 
 #[test]
 fn a_move_under_way_is_followed_and_cancelled_at_any_node() {
-    if !in_own_namespaces() {
+    if !in_own_namespaces_with_bridge() {
         return;
     }
-    make_bridge();
     let cluster = Cluster::at(Site::apart(3));
     let (source, target) = on_its_way(&cluster);
     let ask = 3 - source - target;
@@ -171,18 +164,15 @@ fn a_move_under_way_is_followed_and_cancelled_at_any_node() {
     let ended = cluster.run(ask, "migration list");
     assert_eq!(ended["items"][0]["phase"], "aborted", "{ended:#}");
     assert_eq!(cluster.runs_on(ask, "web"), Some(source));
-    cluster.until("nothing is left at the target", |cluster| {
-        cluster.processes(target).is_empty()
-    });
+    cluster.until_no_guest_on(target);
     reach("after all");
 }
 
 #[test]
 fn a_guest_whose_target_is_cut_off_while_it_moves_stays_and_nothing_of_it_is_left_there() {
-    if !in_own_namespaces() {
+    if !in_own_namespaces_with_bridge() {
         return;
     }
-    make_bridge();
     let cluster = Cluster::formed(Leases::Short, Site::apart(3));
     let witness = Witness::of(cluster.lab.data_dirs());
     let (source, target) = on_its_way(&cluster);
@@ -204,10 +194,9 @@ fn a_guest_whose_target_is_cut_off_while_it_moves_stays_and_nothing_of_it_is_lef
 
 #[test]
 fn a_guest_whose_source_is_cut_off_while_it_moves_runs_once_elsewhere() {
-    if !in_own_namespaces() {
+    if !in_own_namespaces_with_bridge() {
         return;
     }
-    make_bridge();
     let cluster = Cluster::formed(Leases::Short, Site::apart(3));
     let witness = Witness::of(cluster.lab.data_dirs());
     let (source, target) = on_its_way(&cluster);
@@ -215,9 +204,7 @@ fn a_guest_whose_source_is_cut_off_while_it_moves_runs_once_elsewhere() {
     cluster.until_running_on(target, "web", |node| node != source);
     reach("while the source is away");
     cluster.nodes[source].site.mend();
-    cluster.until("the stale copy is destroyed", |cluster| {
-        cluster.processes(source).is_empty()
-    });
+    cluster.until_no_guest_on(source);
     cluster.until("one tap is left of all", |cluster| {
         let taps = cluster.nodes.iter().map(|node| node.site.taps().len());
         taps.sum::<usize>() == 1

@@ -47,8 +47,7 @@ fn where_a_shared_pool_is_not_mounted_no_guest_finds_a_blank_disk() {
     std::fs::rename(&pool, &away).unwrap();
     std::fs::create_dir(&pool).unwrap();
     cluster.reached_by("shared", 0);
-    let refused = cluster.refused(0, "vm start db", 63);
-    assert!(refused.contains("shared"), "{refused}");
+    cluster.refuses(0, "vm start db", 63, "shared");
     assert_eq!(files(&pool), 0, "something was made there");
 
     std::fs::remove_dir(&pool).unwrap();
@@ -70,7 +69,7 @@ fn a_guest_boots_with_a_volume_in_a_pool_of_its_node() {
     let cluster = Cluster::of(1);
     let pool = cluster.create_pool("disks", "local");
     cluster.run(0, "volume create root --pool disks --size 16M --node a");
-    let writes = "heartbeat=20 blk=rate:400,size:1M,flush:16";
+    let writes = "heartbeat=200 every=200 blk=rate:400,size:1M,flush:16";
     cluster.create_with("db", writes, "--disk root");
     cluster.until_writes_beyond(0, 100);
     // The volume and the pool's mark.
@@ -79,13 +78,13 @@ fn a_guest_boots_with_a_volume_in_a_pool_of_its_node() {
 
 #[test]
 fn an_image_becomes_a_volume_and_goes_with_it_once_its_pool_is_there() {
-    let cluster = Cluster::of(3);
+    let cluster = Cluster::of(2);
     let (home, pool) = (&cluster.nodes[0].dir, cluster.nodes[0].dir.join("images"));
     std::fs::create_dir(&pool).unwrap();
     let path = pool.to_str().unwrap();
     let create = "pool create images --kind shared --path";
     cluster.run(0, &format!("{create} {path}"));
-    cluster.reached_by("images", 3);
+    cluster.reached_by("images", 2);
 
     let image = home.join("disk.raw");
     std::fs::write(&image, [7; 5000]).unwrap();
@@ -109,18 +108,15 @@ fn an_image_becomes_a_volume_and_goes_with_it_once_its_pool_is_there() {
     // What is not mounted cannot be removed, and is not forgotten.
     let away = pool.with_extension("away");
     std::fs::rename(&pool, &away).unwrap();
-    cluster.run(2, "volume delete root --no-wait");
+    cluster.run(1, "volume delete root --no-wait");
     cluster.reached_by("images", 0);
     let listed = cluster.run(0, "volume list");
     assert_eq!(listed["items"][0]["deleting"], true, "{listed:#}");
     cluster.refused(0, "vm create db --disk root --no-start", 65);
     std::fs::rename(&away, &pool).unwrap();
-    cluster.run(2, "volume delete root");
+    cluster.run(1, "volume delete root");
     assert!(!file.exists());
-    assert_eq!(
-        cluster.run(0, "volume list")["items"],
-        serde_json::json!([])
-    );
+    assert_eq!(cluster.names("volume"), [""; 0]);
 
     // One whose image is kept.
     cluster.run(0, "volume create blank --pool images --size 1M");
@@ -171,8 +167,7 @@ fn a_client_reaches_only_files_that_the_node_lets_guests_have() {
         "--guest-files",
     );
     assert_eq!(files(&dir.join("closed/pool")), 0, "something was written");
-    let refused = cluster.refused(0, "vm start before", 11);
-    assert!(refused.contains("--guest-files"), "{refused}");
+    cluster.refuses(0, "vm start before", 11, "--guest-files");
 
     cluster.run(0, &format!("{create} --kernel {}", at("open/kernel")));
     cluster.until_running(0, "web");
@@ -187,8 +182,7 @@ fn a_pipe_in_the_place_of_a_mark_keeps_nobody_waiting() {
     mknodat(CWD, &mark, FileType::Fifo, Mode::RWXU, 0).unwrap();
     let create = format!("pool create p --kind shared --path {}", pool.display());
     let began = Instant::now();
-    let refused = cluster.refused(0, &create, 13);
-    assert!(refused.contains("a pipe"), "{refused}");
+    cluster.refuses(0, &create, 13, "a pipe");
     assert!(began.elapsed() < Duration::from_secs(10), "it waited");
     std::fs::remove_file(&mark).unwrap();
     cluster.run(0, &create);

@@ -15,7 +15,7 @@ fn a_vm_whose_source_died_is_shown_as_stalled_and_restarts_by_its_policy() {
         cluster.create_with(name, workload, &format!("--failover {failover} --node c"));
     }
     for (name, _) in vms {
-        cluster.until_resident(name, 16 << 20);
+        cluster.until_filled(name);
     }
     let slow = "--mode post-copy --bandwidth 128K --compression off";
     for (name, _) in vms {

@@ -3,19 +3,18 @@
 use std::fs::File;
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::process::{Output, Stdio};
+use std::process::Stdio;
 
 use super::{Cluster, HEARTBEAT};
 use crate::private::{core_limit, open_to_others};
-use crate::support::{cli, free_address};
+use crate::support::{Ran, cli, free_address, ran};
 
-pub(super) fn join(data: &Path, token: &str, stdin: Stdio) -> Output {
+pub(super) fn join(data: &Path, token: &str, stdin: Stdio) -> Ran {
     let listen = free_address();
     let mut command = cli(&format!(
         "cluster join {token} --name new --listen {listen}"
     ));
-    command.arg("--data-dir").arg(data);
-    command.stdin(stdin).output().unwrap()
+    ran(command.arg("--data-dir").arg(data).stdin(stdin))
 }
 
 #[test]
@@ -28,19 +27,16 @@ fn a_join_token_is_read_from_a_file_or_standard_input() {
         writeln!(file, "{}", cluster.token()).unwrap();
         File::open(&token).unwrap()
     };
-    let joined = join(&dir.join("one"), "-", write().into());
-    assert!(joined.status.success(), "{joined:?}");
+    join(&dir.join("one"), "-", write().into()).assert_success();
     write();
     let by_file = format!("--token-file {}", token.display());
-    let joined = join(&dir.join("two"), &by_file, Stdio::null());
-    assert!(joined.status.success(), "{joined:?}");
+    join(&dir.join("two"), &by_file, Stdio::null()).assert_success();
     // None, and two.
     let none = join(&dir.join("three"), "-", Stdio::null());
-    assert_eq!(none.status.code(), Some(2), "{none:?}");
-    assert!(String::from_utf8_lossy(&none.stderr).contains("no token found in standard input"));
+    none.assert_ended(2, "no token found in standard input");
     for wrong in ["", &format!("{by_file} -")] {
         let refused = join(&dir.join("three"), wrong, Stdio::null());
-        assert_eq!(refused.status.code(), Some(2), "{refused:?}");
+        assert_eq!(refused.code, 2, "{refused:?}");
     }
 }
 

@@ -37,8 +37,7 @@ fn a_node_without_kvm_says_so_and_so_do_its_guests() {
     let mut cluster = Cluster::of(1);
     cluster.restart_with(0, "--processor software");
     cluster.until("the cluster knows", |cluster| {
-        let node = cluster.ask(0, "node show a").document;
-        node["processor"] == "software"
+        cluster.node(0, 0)["processor"] == "software"
     });
     cluster.create(0, "slow", "never");
     cluster.until_running(0, "slow");
@@ -46,8 +45,7 @@ fn a_node_without_kvm_says_so_and_so_do_its_guests() {
     assert_eq!(guest["processor"], "software");
 
     // One that needs more than the software processor has is told what is missing.
-    let said = cluster.refused(0, "vm create fast --cpu x86-64-v4", 63);
-    assert!(said.contains("below x86-64-v4"), "{said}");
+    cluster.refuses(0, "vm create fast --cpu x86-64-v4", 63, "below x86-64-v4");
     let said = cluster.refused(0, "vm create wide --vcpus 9", 63);
     assert!(said.contains("at most 8 vCPUs per VM (9 needed)"), "{said}");
 }

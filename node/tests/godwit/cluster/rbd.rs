@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use super::{CHECKS_MEMORY, Cluster};
 use crate::rbd::has_ceph;
-use crate::support::assert_contains;
+use crate::support::{assert_contains, assert_contains_all, field, string};
 
 const WRITER: &str = "every=200 blk=rate:50,size:256K,flush:4";
 
@@ -51,8 +51,8 @@ impl World {
     }
 
     fn rejected(&self, line: &str, code: ErrorCode, reason: &str) {
-        let error = self.cluster.refused(0, line, code.exit_code().into());
-        assert!(error.contains(reason), "{error}");
+        self.cluster
+            .refuses(0, line, code.exit_code().into(), reason);
     }
 
     /// Runs a program of Ceph.
@@ -70,22 +70,11 @@ impl World {
     fn reported(&self, node: usize, kind: &str, name: &str) -> Option<u64> {
         let log = self.cluster.serial_logs(node).pop()?;
         let line = log.lines().rfind(|line| line.starts_with(kind))?;
-        let values = line
-            .split_whitespace()
-            .filter_map(|word| word.split_once('='));
-        for (counter, value) in values.clone() {
-            assert!(
-                value == "0"
-                    || !["lost", "repeated", "foreign", "errors", "bad"].contains(&counter),
-                "{line}"
-            );
+        let has = |name: &str| line.contains(&format!(" {name}="));
+        for counter in ["lost", "repeated", "foreign", "errors", "bad"] {
+            assert!(!has(counter) || field(line, counter) == 0, "{line}");
         }
-        values
-            .into_iter()
-            .find(|(found, _)| *found == name)?
-            .1
-            .parse()
-            .ok()
+        has(name).then(|| field(line, name))
     }
 
     /// Waits until the guest flushes further writes on one of `nodes`. Returns that node and the last flushed write.
@@ -111,11 +100,8 @@ impl World {
     fn until_no_helpers(&self, node: usize) {
         self.cluster
             .until("the VM and its Ceph client exit", |cluster| {
-                cluster
-                    .lab
-                    .processes(node)
-                    .iter()
-                    .all(|found| !matches!(found.role, Role::CephClient | Role::Vm))
+                let mut processes = cluster.lab.processes(node).into_iter();
+                processes.all(|found| !matches!(found.role, Role::CephClient | Role::Vm))
             });
     }
 }
@@ -126,16 +112,12 @@ fn a_vm_on_rbd_migrates_and_fails_over_with_its_flushed_writes() {
         return;
     };
     world.ceph("ceph-authtool -C wrong.keyring -g -n client.godwit");
-    world.rejected(
-        &world.create_pool("rbd", "wrong"),
-        ErrorCode::Disk,
-        "rejected the key",
-    );
-    world.rejected(
-        &world.create_pool("absent", "client.godwit"),
-        ErrorCode::Disk,
-        "Ceph pool absent",
-    );
+    for (pool, keyring, reason) in [
+        ("rbd", "wrong", "rejected the key"),
+        ("absent", "client.godwit", "Ceph pool absent"),
+    ] {
+        world.rejected(&world.create_pool(pool, keyring), ErrorCode::Disk, reason);
+    }
     world.add_pool();
 
     let mut content = vec![0; (5 << 20) + 700];
@@ -146,26 +128,16 @@ fn a_vm_on_rbd_migrates_and_fails_over_with_its_flushed_writes() {
     let volume = world.run("volume create root --pool ceph --image base");
     let image = format!("godwit-{}", volume["id"].as_str().unwrap());
     world.run("image delete base");
-    world.rejected(
-        "volume resize root --size 1M",
-        ErrorCode::RequestInvalid,
-        "at least",
-    );
+    let invalid = ErrorCode::RequestInvalid;
+    world.rejected("volume resize root --size 1M", invalid, "at least");
     world.run("volume resize root --size 8M");
     world
         .cluster
         .create_with("db", WRITER, "--failover restart --disk root --node a");
     world.writes_on(&[0]);
-    world.rejected(
-        "volume resize root --size 9M",
-        ErrorCode::RequestInvalid,
-        "stopped",
-    );
+    world.rejected("volume resize root --size 9M", invalid, "stopped");
     let info = world.ceph(&format!("rbd info {image}"));
-    assert!(
-        info.contains("size 8 MiB") && info.contains("parent: rbd/godwit-base-"),
-        "{info}"
-    );
+    assert_contains_all(&info, &["size 8 MiB", "parent: rbd/godwit-base-"]);
 
     let key = world.ceph("ceph-authtool all.keyring -p -n client.godwit");
     let found = Command::new("grep")
@@ -336,12 +308,9 @@ fn a_vm_on_rbd_survives_a_lost_target_client_and_a_key_rotation() {
     world
         .run("vm migrate db --target b --detach --mode=pre-copy --bandwidth=64K --compression=off");
     let migration = || world.run("migration list")["items"][0].clone();
-    assert!(
-        world
-            .cluster
-            .watch_migration(0, migration()["id"].as_str().unwrap())
-            .any(|reading| reading["round"].as_u64() >= Some(1))
-    );
+    let id = string(&migration()["id"]);
+    let mut readings = world.cluster.watch_migration(0, &id);
+    assert!(readings.any(|reading| reading["round"].as_u64() >= Some(1)));
     world.signal(1, Some(Role::CephClient), Signal::KILL);
     world.cluster.until("the migration is aborted", |_| {
         migration()["phase"] == "aborted"

@@ -70,7 +70,7 @@ fn the_objects_and_volumes_of_a_249b1025_node_survive_the_upgrade_and_a_restart(
     assert!(cluster.has_current_level(0));
     let digests = fs::read_to_string(sample(RELEASE, "volumes.sha256")).unwrap();
     for (stored, file) in digests.lines().map(|line| line.split_once("  ").unwrap()) {
-        let bytes = fs::read(cluster.nodes[0].dir.join("guest-volumes").join(file)).unwrap();
+        let bytes = fs::read(cluster.default_pool(0).join(file)).unwrap();
         assert_eq!(hex(&SHA256, &bytes), stored, "{file}");
     }
 }

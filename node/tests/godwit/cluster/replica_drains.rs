@@ -5,6 +5,7 @@ use std::fs;
 use serde_json::json;
 
 use super::{Cluster, index_of};
+use crate::support::assert_contains_all;
 
 #[test]
 fn a_node_with_the_last_replica_leaves_only_after_a_drain_has_moved_it() {
@@ -30,10 +31,7 @@ fn a_node_with_the_last_replica_leaves_only_after_a_drain_has_moved_it() {
     run("node drain a");
     for command in ["node remove a", "cluster leave"] {
         let error = cluster.refused(0, command, 66);
-        assert!(
-            error.contains("volume v") && error.contains("--move-replicas"),
-            "{error}"
-        );
+        assert_contains_all(&error, &["volume v", "--move-replicas"]);
     }
 
     run("node drain a --move-replicas");

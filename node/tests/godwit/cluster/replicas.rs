@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use super::volume_safety::{WRITES, assert_no_write_lost};
 use super::{Cluster, NAMES, index_of};
-use crate::support::{field, names, succeed};
+use crate::support::{field, names, open_for_writing, succeed};
 
 impl Cluster {
     fn replication(&self, node: usize) -> Value {
@@ -56,14 +56,8 @@ impl Cluster {
 
     fn await_identical(&self, files: &[PathBuf]) {
         self.until("the replicas are identical", |_| {
-            let contents: Vec<_> = files
-                .iter()
-                .map(|file| fs::read(file).ok())
-                .collect::<Option<_>>()?;
-            contents
-                .windows(2)
-                .all(|pair| pair[0] == pair[1])
-                .then_some(())
+            let first = fs::read(&files[0]).ok();
+            first.is_some() && files[1..].iter().all(|file| fs::read(file).ok() == first)
         });
     }
 }
@@ -113,11 +107,7 @@ fn a_replica_outlives_its_daemon_is_dropped_when_it_hangs_and_carries_migrations
     let mut cluster = Cluster::of(2);
     let (volume, _) = cluster.import_volume();
     cluster.run_with_volume(WRITES);
-    assert!(
-        cluster
-            .refused(0, "volume set v --replicas 3", 65)
-            .contains("add a node")
-    );
+    cluster.refuses(0, "volume set v --replicas 3", 65, "add a node");
     cluster.run(0, "volume set v --replicas 2");
     cluster.await_in_sync(0, 2);
     let server = cluster.replica_server(1);
@@ -207,12 +197,11 @@ fn replicas_that_are_deleted_replaced_or_corrupted_by_hand_are_rebuilt() {
     });
     // Nothing notices this while the node is down.
     cluster.lab.kill_node(1);
-    let file = File::options().write(true).open(&files[1]);
-    file.unwrap().write_all_at(b"rot", 1 << 20).unwrap();
+    let file = open_for_writing(&files[1]);
+    file.write_all_at(b"rot", 1 << 20).unwrap();
     cluster.start(1);
     let damaged = fs::read(&files[1]).unwrap();
-    let conflict = cluster.refused(0, "volume scrub v", 13);
-    assert!(conflict.contains("no majority"), "{conflict}");
+    cluster.refuses(0, "volume scrub v", 13, "no majority");
     cluster.run(0, "volume discard-replica v --node b --yes");
     await_repair(&cluster);
     assert!(fs::read(files[1].with_extension("retained.2")).unwrap() == damaged);
@@ -225,13 +214,9 @@ fn replicas_that_are_deleted_replaced_or_corrupted_by_hand_are_rebuilt() {
     fs::write(&other, vec![7; 4 << 20]).unwrap();
     fs::rename(other, &files[0]).unwrap();
     await_repair(&cluster);
-    assert!(
-        cluster
-            .copies(0, &volume)
-            .iter()
-            .any(|name| name.contains(".stale.")),
-        "the operator's file was not kept"
-    );
+    let copies = cluster.copies(0, &volume);
+    let is_kept = copies.iter().any(|name| name.contains(".stale."));
+    assert!(is_kept, "the operator's file was not kept");
 }
 
 #[test]

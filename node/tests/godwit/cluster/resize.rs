@@ -1,11 +1,12 @@
 //! Volumes grow and keep their content (REP-13, REP-14).
 
-use std::fs::{self, File};
+use std::fs;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 
 use super::Cluster;
 use super::volume_safety::WRITES;
+use crate::support::open_for_writing;
 
 impl Cluster {
     /// Waits until `file` has `content`, followed by zeros up to `mib`.
@@ -16,10 +17,6 @@ impl Cluster {
             (fs::read(file).ok()? == expected).then_some(())
         });
     }
-}
-
-fn open(file: &Path) -> File {
-    File::options().write(true).open(file).unwrap()
 }
 
 #[test]
@@ -36,7 +33,7 @@ fn a_single_file_grows_unless_it_is_incomplete_or_larger() {
     assert_eq!(fs::metadata(&file).unwrap().ino(), inode);
 
     for (length, reason) in [(9 << 20, "already has"), (5 << 20, "incomplete")] {
-        open(&file).set_len(length).unwrap();
+        open_for_writing(&file).set_len(length).unwrap();
         cluster.fails(0, "volume resize v --size 8M", reason);
         assert_eq!(fs::metadata(&file).unwrap().len(), length);
     }
@@ -54,7 +51,9 @@ fn replicas_grow_with_their_content_also_on_a_node_that_was_down() {
     let (volume, mut content) = cluster.import_volume();
     let files = [0, 1, 2].map(|node| cluster.default_pool(node).join(&volume));
     // The volume takes over what an operator has appended.
-    open(&files[0]).write_all_at(b"appended", 4 << 20).unwrap();
+    open_for_writing(&files[0])
+        .write_all_at(b"appended", 4 << 20)
+        .unwrap();
     content.extend(b"appended");
     cluster.run(1, "volume resize v --size 5M");
     cluster.run(0, "volume set v --replicas 3");
@@ -79,7 +78,7 @@ fn replicas_grow_with_their_content_also_on_a_node_that_was_down() {
     let blank = cluster.run(0, "volume create red/data --size 1M --node a");
     cluster.run(0, "volume resize red/data --size 2M");
     let file = cluster.default_pool(0).join(blank["id"].as_str().unwrap());
-    open(&file).set_len(3 << 20).unwrap();
+    open_for_writing(&file).set_len(3 << 20).unwrap();
     cluster.run(
         0,
         "vm create red/web --memory 64M --disk red/data --no-start",
@@ -88,7 +87,7 @@ fn replicas_grow_with_their_content_also_on_a_node_that_was_down() {
     for count in [2, 1] {
         cluster.run(0, &format!("volume set red/data --replicas {count}"));
         cluster.until("the number of replicas has changed", |cluster| {
-            let volume = cluster.run(0, "volume show red/data");
+            let volume = cluster.volume(0, "red/data");
             (volume["replication"]["replicas"].as_array()?.len() == count).then_some(())
         });
     }

@@ -1,7 +1,7 @@
 //! Rolling maintenance of real nodes. The commands leave requests in a directory, on which the test acts.
 
 use std::path::Path;
-use std::process::{Child, Stdio};
+use std::process::Stdio;
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
@@ -9,25 +9,17 @@ use godwit_proto::api::ReplaceLabels;
 
 use super::volume_safety::WRITES;
 use super::{Cluster, HEARTBEAT, NAMES};
-use crate::support::{PATIENCE, items};
+use crate::support::{
+    KillOnDrop, PATIENCE, assert_contains, assert_contains_all, items, until_exit,
+};
 
 const ROLL: &str = "cluster roll --settle 0";
 
-/// A roll that is killed if the test fails.
-struct Roll(Child);
-
-impl Drop for Roll {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
 impl Cluster {
-    fn start_roll(&self, dir: &Path, options: &str) -> Roll {
+    fn start_roll(&self, dir: &Path, options: &str) -> KillOnDrop {
         let mut command = self.command(0, &format!("{ROLL} {options}"));
         command.current_dir(dir).stdin(Stdio::piped());
-        Roll(command.stdout(Stdio::null()).spawn().unwrap())
+        KillOnDrop(command.stdout(Stdio::null()).spawn().unwrap())
     }
 
     fn roll_label(&self, node: &str) -> Option<String> {
@@ -78,8 +70,7 @@ fn a_roll_reboots_every_node_and_restarts_no_vm() {
         cluster.start(node);
         rebooted += &format!("{}\n", NAMES[node]);
     }
-    let status = cluster.until("the roll ends", |_| roll.0.try_wait().unwrap());
-    assert!(status.success());
+    assert!(until_exit(&mut roll.0).success());
 
     assert_eq!(
         fs::read_to_string(dir.path().join("patched")).unwrap(),
@@ -109,10 +100,7 @@ fn a_roll_stops_at_a_failure_and_resumes_there() {
         |options: &str, code| cluster.failed_roll(&format!("--run '{first}' {options}"), code);
 
     let error = failed("--run 'exit 3' --node a --node b", 1);
-    assert!(
-        error.contains("node b stays drained") && error.contains("--resume"),
-        "{error}"
-    );
+    assert_contains_all(&error, &["node b stays drained", "--resume"]);
     assert_ne!(cluster.runs_on(0, "g").unwrap(), 1);
     assert_eq!(cluster.roll_label("a").unwrap(), "pending");
     assert!(failed("", 66).contains("another roll"));
@@ -139,22 +127,16 @@ fn a_roll_waits_for_the_operator_and_for_a_node_that_is_down() {
     let dir = tempfile::tempdir().unwrap();
     let mut first = cluster.start_roll(dir.path(), "--node b");
     cluster.until("b is drained", |cluster| {
-        let node = cluster.run(0, "node show b");
-        node["scheduling"]["cordoned"]["reason"]
-            .as_str()
-            .filter(|reason| !reason.contains("rolling"))
-            .map(drop)
+        let node = cluster.node(0, 1);
+        let reason = node["scheduling"]["cordoned"]["reason"].as_str();
+        reason.is_some_and(|reason| !reason.contains("rolling"))
     });
 
     // A second operator takes over, and the first can no longer proceed.
-    assert!(
-        cluster
-            .failed_roll("--resume", 43)
-            .contains("waiting for the operator")
-    );
+    let error = cluster.failed_roll("--resume", 43);
+    assert_contains(&error, "waiting for the operator");
     let _ = std::io::Write::write_all(first.0.stdin.as_mut().unwrap(), b"\ndone\n");
-    let status = cluster.until("the first roll ends", |_| first.0.try_wait().unwrap());
-    assert_eq!(status.code(), Some(62));
+    assert_eq!(until_exit(&mut first.0).code(), Some(62));
 
     cluster.lab.kill_node(1);
     cluster.until_lost(0, 1);
@@ -189,15 +171,8 @@ fn a_failure_domain_is_maintained_together_unless_the_quorum_needs_it() {
     // Succeeds only if both commands run concurrently.
     let meet = "touch {node}; until test -e d -a -e e; do sleep 0.1; done";
     let by = "--by failure-domain";
-    let mut roll = cluster.start_roll(
-        dir.path(),
-        &format!("{by} --node d --node e --run '{meet}'"),
-    );
-    assert!(
-        cluster
-            .until("the roll ends", |_| roll.0.try_wait().unwrap())
-            .success()
-    );
+    let options = format!("{by} --node d --node e --run '{meet}'");
+    assert!(until_exit(&mut cluster.start_roll(dir.path(), &options).0).success());
     assert_eq!(cluster.runs_on(0, "g"), Some(3));
 
     set_domain(&mut cluster, 2);

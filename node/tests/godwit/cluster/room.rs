@@ -54,8 +54,7 @@ fn of_many_starts_at_once_only_those_are_accepted_that_leave_room_for_a_node_los
     let refused = cluster.refused(0, "node drain c", 79);
     assert!(refused.contains("cannot drain node c"), "{refused}");
     assert!(refused.contains("vCPUs needed"), "{refused}");
-    let refused = cluster.refused(2, "cluster leave", 79);
-    assert!(refused.contains("godwit node drain c --force"), "{refused}");
+    cluster.refuses(2, "cluster leave", 79, "godwit node drain c --force");
 
     // The room is there when it is needed, and a failover takes it.
     let started: Vec<&String> = names

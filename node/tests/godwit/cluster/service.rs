@@ -13,20 +13,6 @@ use super::sites::Site;
 use super::{Cluster, Leases, NAMES};
 use crate::support::{PATIENCE, field};
 
-impl Cluster {
-    /// What the guest of the only process of a node said last, of lines that begin so.
-    pub(super) fn last_line(&self, index: usize, start: &str) -> Option<String> {
-        let sockets = self.sockets(index);
-        let log = sockets.first()?.with_file_name("serial.log");
-        let text = std::fs::read_to_string(log).ok()?;
-        let mut whole = text
-            .split_inclusive('\n')
-            .filter(|line| line.ends_with('\n'));
-        let last = whole.rfind(|line| line.starts_with(start));
-        last.map(|line| line.trim().to_owned())
-    }
-}
-
 #[test]
 fn a_daemon_tells_its_supervisor_when_it_is_ready_and_ends_in_an_orderly_way() {
     let mut cluster = Cluster::of(3);
@@ -90,19 +76,16 @@ fn a_guest_does_not_notice_that_its_daemon_is_away() {
 
 #[test]
 fn a_guest_whose_process_is_killed_runs_again_under_a_later_epoch() {
-    let cluster = Cluster::of(3);
+    let cluster = Cluster::of(2);
     cluster.create(0, "ha", "restart");
     let home = cluster.until_running(0, "ha");
-    let epoch = cluster.vm(0, "ha")["epoch"].as_u64();
+    let epoch = cluster.epoch("ha");
     let [process] = cluster.process_ids(home)[..] else {
         panic!("one guest has one process");
     };
     kill_process(process, Signal::KILL).unwrap();
-    cluster.until("the guest runs again", |cluster| {
-        let guest = cluster.vm(0, "ha");
-        guest["state"] == "running" && guest["epoch"].as_u64() > epoch
-    });
-    let running = (0..3).flat_map(|node| cluster.processes(node));
+    cluster.await_restart("ha", epoch);
+    let running = (0..2).flat_map(|node| cluster.processes(node));
     assert_eq!(running.collect::<Vec<_>>(), [GuestState::Running]);
 }
 

@@ -8,13 +8,14 @@ use godwit_testkit::skipped;
 use rustix::mount::{UnmountFlags, unmount};
 
 use super::Cluster;
+use super::image_pulls::hex;
 use super::volume_safety::WRITES;
 use crate::reach::{in_own_namespaces, shell, shell_succeeds};
-use crate::support::{field, items};
+use crate::support::{assert_contains, field, items, string};
 
 /// Writes so quickly to 16 regions that a copy without copy-before-write would mix moments.
 pub(super) const FAST_WRITES: &str =
-    "heartbeat=200 every=200 blk=rate:2000,size:16M,stride:64K,flush:64";
+    "heartbeat=1000 every=200 blk=rate:2000,size:16M,stride:64K,flush:64";
 const BLOCKS: u64 = 256;
 
 impl Cluster {
@@ -40,10 +41,7 @@ impl Cluster {
 
     /// The ID of the first volume of a VM.
     pub(super) fn disk_of(&self, vm: &str) -> String {
-        self.vm(0, vm)["disks"][0]["volume"]["id"]
-            .as_str()
-            .unwrap()
-            .into()
+        string(&self.vm(0, vm)["disks"][0]["volume"]["id"])
     }
 
     /// The ID of the first volume of the latest snapshot.
@@ -61,14 +59,8 @@ fn a_snapshot_follows_its_vm_and_a_rollback_returns_to_it_with_or_without_memory
     cluster.run_with_volume(FAST_WRITES);
     let flushed = cluster.await_flush(0);
     let job = cluster.run(1, "vm snapshot g disks");
-    assert!(
-        job["result"]["consistency"] == "crash"
-            && job["result"]["notes"][0]
-                .as_str()
-                .unwrap()
-                .contains("guest agent"),
-        "{job}"
-    );
+    assert_eq!(job["result"]["consistency"], "crash", "{job}");
+    assert_contains(&string(&job["result"]["notes"][0]), "guest agent");
     assert!(
         job["result"]["stored_bytes"].as_u64() < Some(2 << 20),
         "only the written blocks take space: {job}"
@@ -87,10 +79,8 @@ fn a_snapshot_follows_its_vm_and_a_rollback_returns_to_it_with_or_without_memory
 
     cluster.run(0, "node drain a --wait");
     cluster.until("the drained node has no data", |cluster| {
-        cluster
-            .copies(0, "")
-            .iter()
-            .all(|name| name.contains("pool"))
+        let files = cluster.copies(0, "");
+        files.iter().all(|name| name.contains("pool"))
     });
     cluster.fails(0, "vm rollback g disks", "--yes");
     cluster.run(0, "vm rollback g disks --yes");
@@ -145,13 +135,8 @@ fn the_old_disk_of_a_rollback_can_be_restored_until_its_space_is_needed() {
             .as_str()
             .map(String::from)
     };
-    cluster.run(
-        0,
-        &format!(
-            "volume retained restore {} old",
-            retained(&cluster).unwrap()
-        ),
-    );
+    let copy = retained(&cluster).unwrap();
+    cluster.run(0, &format!("volume retained restore {copy} old"));
     assert!(cluster.content("old") == after && cluster.content(&id) == before);
     cluster.run(0, "volume delete old --yes");
 
@@ -191,11 +176,8 @@ fn clones_images_and_exports_have_the_content_of_their_vm() {
     );
     cluster.run(0, "image create template --from-vm old");
     cluster.fails(0, "image create template --from-vm old", "already");
-    let digest = ring::digest::digest(&ring::digest::SHA256, &original);
-    assert_eq!(
-        cluster.run(0, "image show template")["sha256"],
-        format!("{digest:?}").trim_start_matches("SHA256:")
-    );
+    let template = cluster.run(0, "image show template");
+    assert_eq!(template["sha256"], hex(&ring::digest::SHA256, &original));
     cluster.run(0, "volume create from-template --image template");
     assert!(cluster.content("from-template") == original);
 

@@ -3,10 +3,10 @@
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, MetadataExt};
 
-use godwit_testkit::{Load, claim};
 use rustix::fs::{SeekFrom, seek};
 
 use super::{Cluster, NAMES};
+use crate::support::items;
 
 const TIB: u64 = 1 << 40;
 const DISK_BYTES: u64 = 8 * TIB;
@@ -27,7 +27,7 @@ impl Cluster {
     /// The file of the large disk on a node.
     fn large_disk(&self, node: usize) -> File {
         self.until("the node has the disk", |cluster| {
-            let entries = fs::read_dir(cluster.nodes[node].dir.join("guest-volumes")).ok()?;
+            let entries = fs::read_dir(cluster.default_pool(node)).ok()?;
             let is_large =
                 |entry: &fs::DirEntry| entry.metadata().is_ok_and(|of| of.len() == DISK_BYTES);
             let path = entries.flatten().find(is_large)?.path();
@@ -38,7 +38,6 @@ impl Cluster {
 
 #[test]
 fn a_sparse_disk_of_terabytes_migrates_as_its_data() {
-    claim(Load::BUSY);
     let probe = tempfile::tempfile().unwrap();
     if probe.set_len(DISK_BYTES).is_err() || seek(&probe, SeekFrom::Data(0)).is_ok() {
         return crate::support::say_skipped(
@@ -48,7 +47,7 @@ fn a_sparse_disk_of_terabytes_migrates_as_its_data() {
     let cluster = Cluster::of(2);
     let size = format!("{}G", DISK_BYTES >> 30);
     cluster.run(0, &format!("volume create data --node a --size {size}"));
-    let writes = "heartbeat=20 blk=rate:500,size:4M,flush:16";
+    let writes = "heartbeat=200 every=200 blk=rate:500,size:4M,flush:16";
     cluster.create_with("db", writes, "--disk data");
     let written = cluster.until_writes_beyond(0, 0);
     let source = cluster.large_disk(0);
@@ -66,16 +65,12 @@ fn a_sparse_disk_of_terabytes_migrates_as_its_data() {
     cluster.run(0, &format!("vm migrate db --target {} --verify", NAMES[1]));
     assert_eq!(cluster.runs_on(1, "db"), Some(1));
     cluster.until_writes_beyond(1, written);
-    let receipt = cluster.until("there is a report", |cluster| {
-        let list = cluster.ask(0, "migration list").document;
-        let completed = list["items"]
-            .as_array()?
-            .iter()
-            .find(|one| one["phase"] == "completed")?;
-        let name = completed["name"].as_str()?;
-        let found = cluster.ask(0, &format!("migration receipt {name}"));
-        (found.code == Some(0)).then_some(found.document)
+    let completed = cluster.until("the migration is completed", |cluster| {
+        let list = cluster.run(0, "migration list");
+        let mut all = items(&list).iter();
+        all.find(|one| one["phase"] == "completed").cloned()
     });
+    let receipt = cluster.receipt(0, &completed);
     assert_eq!(receipt["disk_bytes"], DISK_BYTES);
     assert_eq!(receipt["memory_bytes"], 64 << 20);
     assert!(
@@ -109,7 +104,7 @@ fn a_sparse_disk_of_terabytes_migrates_as_its_data() {
 fn a_forecast_omits_a_disk_that_is_in_sync_on_the_target() {
     let cluster = Cluster::of(2);
     let (_, data) = cluster.import_volume();
-    cluster.run_with_volume("heartbeat=20");
+    cluster.run_with_volume("heartbeat=200");
     let forecast = || {
         let found = cluster.run(0, "vm forecast g --target b");
         found["content_pages"].as_u64().unwrap() * 4096

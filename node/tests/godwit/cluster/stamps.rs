@@ -6,9 +6,9 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread::{self, JoinHandle};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
+use std::thread;
 use std::time::{Duration, Instant};
 
 use godwit_proto::cluster::DiskLease;
@@ -17,8 +17,9 @@ use rustix::process::{Signal, kill_process};
 
 use super::Cluster;
 use super::volume_safety::assert_no_write_lost;
+use crate::support::Background;
 
-const STAMPS: &str = "heartbeat=200 every=200 blk=rate:400,size:1M,flush:16";
+const STAMPS: &str = "heartbeat=1000 every=200 blk=rate:400,size:1M,flush:16";
 const BLOCK_BYTES: u64 = 4096;
 const BLOCKS: usize = 256;
 /// First word of a block that the guest wrote (`vmm/payload/src/logic/block.rs`).
@@ -123,20 +124,18 @@ fn read(disk: &File, index: usize) -> Stamp {
 
 /// A thread that watches a disk.
 struct Reader {
-    stop: Arc<AtomicBool>,
-    seen: Arc<std::sync::Mutex<Seen>>,
-    thread: Option<JoinHandle<()>>,
+    seen: Arc<Mutex<Seen>>,
+    _thread: Background,
 }
 
 impl Reader {
     fn of(pool: &Path) -> Self {
         let pool = pool.to_owned();
         let disk = File::open(volume_in(&pool)).unwrap();
-        let stop = Arc::new(AtomicBool::new(false));
-        let seen = Arc::new(std::sync::Mutex::new(Seen::nothing()));
-        let (stopped, told) = (stop.clone(), seen.clone());
-        let thread = thread::spawn(move || {
-            while !stopped.load(Ordering::Acquire) {
+        let seen = Arc::new(Mutex::new(Seen::nothing()));
+        let told = seen.clone();
+        let _thread = Background::start(move |is_over| {
+            while !is_over.load(Ordering::Acquire) {
                 let mut seen = told.lock().unwrap();
                 seen.look(&disk);
                 seen.look_at_lease(&pool);
@@ -144,11 +143,7 @@ impl Reader {
                 thread::sleep(LOOK);
             }
         });
-        Self {
-            stop,
-            seen,
-            thread: Some(thread),
-        }
+        Self { seen, _thread }
     }
 
     fn newest(&self) -> Stamp {
@@ -160,15 +155,6 @@ impl Reader {
         let seen = self.seen.lock().unwrap();
         let epochs: BTreeSet<_> = seen.leases.iter().map(|(epoch, _)| *epoch).collect();
         epochs.into_iter().collect()
-    }
-}
-
-impl Drop for Reader {
-    fn drop(&mut self) {
-        self.stop.store(true, Ordering::Release);
-        if let Some(thread) = self.thread.take() {
-            let _ = thread.join();
-        }
     }
 }
 
@@ -256,14 +242,7 @@ fn a_shared_disk_is_never_written_by_two_whatever_fails() {
 
 #[test]
 fn who_writes_after_a_newer_guest_began_is_seen() {
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("disk");
-    let disk = File::options()
-        .create_new(true)
-        .read(true)
-        .write(true)
-        .open(&path)
-        .unwrap();
+    let disk = tempfile::tempfile().unwrap();
     disk.set_len(BLOCKS as u64 * BLOCK_BYTES).unwrap();
     let write = |boot: u64, number: u64| {
         let index = number % BLOCKS as u64;

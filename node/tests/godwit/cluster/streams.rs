@@ -29,7 +29,7 @@ fn usage_of_all_guests_is_told_at_each_node_and_a_node_that_hangs_keeps_nobody_w
     let cluster = Cluster::with_short_leases(3);
     for name in NAMES[..3].iter() {
         let there = format!("--node {name}");
-        cluster.create_with(&format!("on-{name}"), "heartbeat=20", &there);
+        cluster.create_with(&format!("on-{name}"), "heartbeat=200", &there);
     }
     cluster.until("all guests are told of", |cluster| {
         let usage = cluster.api(1).usage().wait().ok()?;
@@ -46,10 +46,9 @@ fn usage_of_all_guests_is_told_at_each_node_and_a_node_that_hangs_keeps_nobody_w
 fn a_migration_is_measured_from_its_first_round_and_told_at_a_node_that_takes_no_part() {
     let cluster = Cluster::of(3);
     // Its memory does not get smaller on the wire.
-    let writes = "heartbeat=20 check=16M,rate:200";
+    let writes = "heartbeat=500 check=16M,rate:200";
     cluster.create_with("web", writes, "--node a");
-    cluster.until_running(0, "web");
-    cluster.until_filled(0, "check");
+    cluster.until_filled("web");
     let slowly = "--bandwidth 4M --compression off --no-wait";
     cluster.run(0, &format!("vm migrate web --target b {slowly}"));
     let list = cluster.run(2, "migration list");

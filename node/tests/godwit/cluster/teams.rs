@@ -1,7 +1,6 @@
 //! Teams that share a cluster: identities, projects, quotas, the audit log and contexts.
 
-use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 use std::{fs, thread};
@@ -14,8 +13,9 @@ use serde_json::{Value, json};
 use super::private::join;
 use super::remote::{client, serve_api};
 use super::{Cluster, NAMES};
+use crate::private::mode;
 use crate::run_image;
-use crate::support::{GODWIT, Running, free_address};
+use crate::support::{GODWIT, Running, free_address, words};
 
 const NOT_FOUND: i32 = 60;
 const IN_USE: i32 = 66;
@@ -33,15 +33,7 @@ struct User {
 impl User {
     fn command(&self, line: &str) -> Command {
         let mut command = Command::new(GODWIT);
-        for name in [
-            "API",
-            "SOCKET",
-            "IDENTITY",
-            "TOKEN",
-            "TOKEN_FILE",
-            "PROJECT",
-            "CONTEXT",
-        ] {
+        for name in words("API SOCKET IDENTITY TOKEN TOKEN_FILE PROJECT CONTEXT") {
             command.env_remove(format!("GODWIT_{name}"));
         }
         command.env("XDG_CONFIG_HOME", self.dir.join("config"));
@@ -63,6 +55,10 @@ impl User {
     fn fails(&self, line: &str, code: i32) {
         let output = self.output(line);
         assert_eq!(output.status.code(), Some(code), "{line}: {output:?}");
+    }
+
+    fn names(&self, line: &str) -> Vec<String> {
+        serde_json::from_value(self.column(line, "name")).unwrap()
     }
 
     /// One field of each item in a list.
@@ -107,10 +103,6 @@ impl Cluster {
     }
 }
 
-fn mode(path: &Path) -> u32 {
-    fs::metadata(path).unwrap().permissions().mode() & 0o777
-}
-
 #[test]
 fn two_teams_use_the_same_names_and_reach_only_their_own_vms_and_backups() {
     let (files, target) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
@@ -126,11 +118,8 @@ fn two_teams_use_the_same_names_and_reach_only_their_own_vms_and_backups() {
         let vm = team.run("vm create web --image base --memory 64M --disk-size 32M");
         assert_eq!(vm["labels"]["image"], "base");
     }
-    assert_eq!(red.column("vm list", "name"), json!(["red/web"]));
-    assert_eq!(
-        red.column("volume list", "name"),
-        json!(["red/web", "red/web-seed"])
-    );
+    assert_eq!(red.names("vm list"), ["red/web"]);
+    assert_eq!(red.names("volume list"), ["red/web", "red/web-seed"]);
     assert_eq!(red.column("pool list", "path"), json!([""]));
 
     red.fails("vm migrate web", DENIED);
@@ -143,10 +132,7 @@ fn two_teams_use_the_same_names_and_reach_only_their_own_vms_and_backups() {
         team.run("vm snapshot web before");
         team.run("backup create web");
     }
-    assert_eq!(
-        red.column("vm snapshots", "name"),
-        json!(["red/web.before"])
-    );
+    assert_eq!(red.names("vm snapshots"), ["red/web.before"]);
     assert_eq!(red.column("backup list web", "vm"), json!(["red/web"]));
     red.run("backup restore web --name copy");
     assert_eq!(blue.column("backup list", "vm"), json!(["blue/web"]));
@@ -161,19 +147,13 @@ fn two_teams_use_the_same_names_and_reach_only_their_own_vms_and_backups() {
     admin.fails("vm delete -l image=base --force", NOT_FOUND);
 
     red.run("vm delete web --volumes --force");
-    assert_eq!(
-        admin.column("vm list", "name"),
-        json!(["blue/web", "red/copy"])
-    );
-    assert_eq!(
-        admin.column("vm snapshots", "name"),
-        json!(["blue/web.before"])
-    );
-    let volumes = admin.column("volume list", "name");
-    let has = |name: &str| volumes.as_array().unwrap().contains(&json!(name));
+    assert_eq!(admin.names("vm list"), ["blue/web", "red/copy"]);
+    assert_eq!(admin.names("vm snapshots"), ["blue/web.before"]);
+    let volumes = admin.names("volume list");
+    let has = |name: &str| volumes.contains(&name.into());
     assert!(
         has("blue/web") && has("blue/web-seed") && !has("red/web"),
-        "{volumes}"
+        "{volumes:?}"
     );
 }
 
@@ -266,12 +246,10 @@ fn a_join_token_from_the_api_is_rejected_once_its_creator_is_revoked() {
         })
     });
     let dir = cluster.lab.dir();
-    let joined = join(&dir.join("first"), first.token.as_str(), Stdio::null());
-    assert!(joined.status.success(), "{joined:?}");
+    join(&dir.join("first"), first.token.as_str(), Stdio::null()).assert_success();
     cluster.run(0, "identity revoke laptop --client-name");
     let rejected = join(&dir.join("second"), second.token.as_str(), Stdio::null());
-    assert_eq!(rejected.status.code(), Some(TOKEN_INVALID), "{rejected:?}");
-    assert!(String::from_utf8_lossy(&rejected.stderr).contains("creator"));
+    rejected.assert_ended(TOKEN_INVALID, "creator");
 }
 
 #[test]
@@ -302,7 +280,7 @@ fn concurrent_creates_stay_within_the_quota_and_contexts_keep_credentials_to_the
     let deleted = admin.output("project delete green");
     assert!(deleted.status.success(), "{deleted:?}");
     admin.fails("project show green", NOT_FOUND);
-    assert_eq!(admin.column("identity list", "name"), json!(["red/ci"]));
+    assert_eq!(admin.names("identity list"), ["red/ci"]);
 
     let (user, socket) = (cluster.user_with(String::new()), cluster.socket(0));
     let socket = socket.display();

@@ -8,7 +8,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::{Cluster, NAMES};
 use crate::reach::in_own_namespaces;
-use crate::support::field;
+use crate::support::{field, string};
 
 /// Waits until the VM on `node` unseals once more. Returns the secret, and a number that identifies the boot.
 fn unsealed(cluster: &Cluster, node: usize) -> (u64, u64) {
@@ -47,9 +47,9 @@ fn a_sealed_secret_survives_a_migration_a_failover_and_a_restore() {
     cluster.reached_by("default", 3);
     cluster.create_target(repository.path());
     cluster.run(0, "network delete default");
-    cluster.run(0, &format!("image import {image} --name linux"));
+    cluster.run(0, &format!("image import '{image}' --name linux"));
     let options = "--cdrom linux --disk-size 1M --memory 384M --tpm on --failover restart --replicas 3 --node a";
-    cluster.run(0, &format!("vm create g --firmware {firmware} {options}"));
+    cluster.run(0, &format!("vm create g --firmware '{firmware}' {options}"));
     let (secret, boot) = unsealed(&cluster, 0);
 
     cluster.run(0, "vm migrate g --to b");
@@ -67,17 +67,12 @@ fn a_sealed_secret_survives_a_migration_a_failover_and_a_restore() {
 
     cluster.until("its volumes are replicated", |cluster| {
         let guest = cluster.vm(0, "g");
-        let mut disks = guest["disks"].as_array()?.iter();
-        disks
-            .all(|disk| {
-                let id = disk["volume"]["id"].as_str().unwrap();
-                let volume = cluster.volume(0, id);
-                let replicas = volume["replication"]["replicas"].as_array();
-                replicas.is_some_and(|all| {
-                    all.iter().filter(|one| one["state"] == "in-sync").count() == 3
-                })
-            })
-            .then_some(())
+        guest["disks"].as_array().unwrap().iter().all(|disk| {
+            let volume = cluster.volume(0, &string(&disk["volume"]["id"]));
+            let replicas = volume["replication"]["replicas"].as_array();
+            let replicas = replicas.into_iter().flatten();
+            replicas.filter(|one| one["state"] == "in-sync").count() == 3
+        })
     });
     cluster.lab.kill_node(home);
     let node = cluster.until_running_on((home + 1) % 3, "g", |node| node != home);

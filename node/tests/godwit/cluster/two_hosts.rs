@@ -37,12 +37,10 @@ fn a_vm_fails_over_between_two_hosts_with_a_witness() {
 
     cluster.create(witness, "ha", "restart");
     let old = cluster.until_running(witness, "ha");
-    let error = cluster.refused(old, "vm migrate ha --to c", 63);
-    assert!(error.contains("it is a witness"), "{error}");
+    cluster.refuses(old, "vm migrate ha --to c", 63, "it is a witness");
 
     cluster.lab.kill_node(old);
     let new = 1 - old;
     cluster.until_running_on(witness, "ha", |host| host == new);
-    let error = cluster.refused(new, "cluster leave --yes", 24);
-    assert!(error.contains("last available host"), "{error}");
+    cluster.refuses(new, "cluster leave --yes", 24, "last available host");
 }

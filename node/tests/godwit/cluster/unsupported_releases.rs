@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::Cluster;
 use super::volume_safety::WRITES;
-use crate::support::{GODWIT, cli};
+use crate::support::{GODWIT, assert_contains, cli, ran};
 
 impl Cluster {
     /// Starts a daemon that lets the feature level rise.
@@ -19,8 +19,7 @@ impl Cluster {
 
     fn await_converted_and_migrate(&self) {
         self.until("the volume is converted", |cluster| {
-            let volume = cluster.volume(0, "v");
-            volume["replication"].is_object()
+            cluster.volume(0, "v")["replication"].is_object()
         });
         self.run(0, "vm migrate g --to b");
         self.await_flush(1);
@@ -40,8 +39,7 @@ fn a_stopped_cluster_runs_its_vms_while_a_node_is_down_and_migrates_disks_once_i
     cluster.run(0, "vm start g");
     assert!(cluster.found_after_boot(0) >= flushed);
     assert_eq!(cluster.run(0, "cluster status")["feature_level"], 1);
-    let error = cluster.refused(0, "vm migrate g --to b", 80);
-    assert!(error.contains("remove them: c"), "{error}");
+    cluster.refuses(0, "vm migrate g --to b", 80, "remove them: c");
 
     cluster.start_upgraded(2);
     cluster.await_converted_and_migrate();
@@ -61,11 +59,7 @@ fn the_process_of_an_unsupported_release_keeps_running_and_migrates_after_a_rest
     (0..2).for_each(|node| cluster.start_upgraded(node));
     cluster.until_current_level();
 
-    assert!(
-        cluster
-            .log(0)
-            .contains("started by an unsupported Godwit release")
-    );
+    assert_contains(&cluster.log(0), "started by an unsupported Godwit release");
     cluster.fails(0, "vm migrate g --to b", "stop it and start it again");
     cluster.fails(
         0,
@@ -107,12 +101,8 @@ fn the_cli_names_an_unsupported_daemon_that_lacks_a_route() {
             .unwrap();
         }
     });
-    let said = cli("job list --socket").arg(socket).output().unwrap();
-    let error = String::from_utf8_lossy(&said.stderr);
-    assert_eq!(said.status.code(), Some(80), "{error}");
-    assert!(
-        error.contains("node a runs an unsupported") && error.contains("0.2.0"),
-        "{error}"
-    );
+    let said = ran(cli("job list --socket").arg(socket));
+    said.assert_ended(80, "node a runs an unsupported");
+    said.assert_ended(80, "0.2.0");
     daemon.join().unwrap();
 }

@@ -2,16 +2,17 @@
 //!
 //! Tests named `from_a_lower_level_*` need a release below this version's feature level.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 
 use rustix::process::Signal;
 
 use super::networks::{reach_at, until_all_have};
 use super::sites::Site;
+use super::volume_safety::incompressible;
 use super::{CHECKS_MEMORY, Cluster, Leases, NAMES};
 use crate::reach::{in_own_namespaces, shell};
-use crate::support::{field, say_skipped};
+use crate::support::{assert_contains, field, say_skipped};
 
 const NODES: usize = 3;
 
@@ -100,18 +101,10 @@ fn from_a_lower_level_the_level_waits_for_a_down_node_and_then_keeps_old_version
     if cluster.has_current_level(0) {
         return say_skipped("GODWIT_RELEASED already has this version's feature level");
     }
-    let join = |cluster: &Cluster, site: &Site, dir: &Path| {
-        let mut join = site.godwit();
-        join.args(["cluster", "join", &cluster.token()]);
-        join.args(["--listen", &site.address]);
-        let name = dir.file_name().unwrap();
-        join.arg("--name").arg(name).arg("--data-dir").arg(dir);
-        join.output().unwrap()
-    };
     // This host is admitted in time, but starts its daemon too late.
     let late = cluster.add(old());
     let admitted = cluster.join(late, &cluster.token());
-    assert!(admitted.status.success(), "{admitted:?}");
+    admitted.assert_success();
     cluster.upgrade(0);
     cluster.upgrade(1);
 
@@ -130,12 +123,9 @@ fn from_a_lower_level_the_level_waits_for_a_down_node_and_then_keeps_old_version
     cluster.upgrade(2);
     cluster.until("the level rises", |cluster| cluster.has_current_level(2));
 
-    let rejected = join(&cluster, &old(), &cluster.lab.dir().join("x"));
-    let error = String::from_utf8_lossy(&rejected.stderr);
-    assert!(
-        error.contains("the cluster is at feature level"),
-        "{rejected:?}"
-    );
+    let newcomer = cluster.add(old());
+    let rejected = cluster.join(newcomer, &cluster.token());
+    assert_contains(&rejected.stderr, "the cluster is at feature level");
     cluster.start(late);
     cluster.until("the late host is told why", |cluster| {
         cluster
@@ -172,8 +162,7 @@ fn a_vm_with_a_local_disk_from_an_image_and_a_published_port_migrates_during_the
     cluster.reached_by("default", NODES);
     until_all_have(&cluster, "default");
 
-    let words = (0..1 << 19).map(|word: u64| word.wrapping_mul(0x9e37_79b9_7f4a_7c15));
-    let image: Vec<u8> = words.flat_map(u64::to_le_bytes).collect();
+    let image = incompressible();
     let file = cluster.lab.dir().join("base.raw");
     std::fs::write(&file, &image).unwrap();
     cluster.run(0, &format!("image import {}", file.display()));

@@ -4,15 +4,15 @@ use std::fs::{self, File};
 use std::path::PathBuf;
 
 use godwit_guest::guest_process::client::Client;
+use godwit_proto::api::Migration;
 use godwit_proto::process::Leaving;
 use godwit_proto::replica_file::SAVED_BLOCKS_INFIX;
 use rustix::fs::{FlockOperation, fcntl_lock};
-use serde_json::Value;
 
 use super::{Cluster, HEARTBEAT};
-use crate::support::field;
+use crate::support::{assert_contains_all, field};
 
-pub(super) const WRITES: &str = "heartbeat=200 every=200 blk=rate:100,size:1M,flush:1";
+pub(super) const WRITES: &str = "heartbeat=1000 tick=20000 every=200 blk=rate:50,size:1M,flush:1";
 /// A migration that switches after its first round.
 const MIGRATE: &str =
     "vm migrate g --to b --detach --mode pre-copy --compression off --downtime-limit 60000";
@@ -23,6 +23,12 @@ pub(super) fn assert_no_write_lost(report: &str) {
     for wrong in ["lost", "repeated", "foreign", "errors"] {
         assert_eq!(field(report, wrong), 0, "{report}");
     }
+}
+
+/// 4 MiB that do not compress.
+pub(super) fn incompressible() -> Vec<u8> {
+    let words = (0..1 << 19).map(|word: u64| word.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+    words.flat_map(u64::to_le_bytes).collect()
 }
 
 impl Cluster {
@@ -41,10 +47,9 @@ impl Cluster {
             .collect()
     }
 
-    /// Creates volume `v` on the first node from 4 MiB that do not compress. Returns its id and content.
+    /// Creates volume `v` on the first node from [`incompressible`] data. Returns its id and content.
     pub(super) fn import_volume(&self) -> (String, Vec<u8>) {
-        let words = (0..1 << 19).map(|word: u64| word.wrapping_mul(0x9e37_79b9_7f4a_7c15));
-        let content: Vec<u8> = words.flat_map(u64::to_le_bytes).collect();
+        let content = incompressible();
         let image = self.lab.dir().join("image");
         fs::write(&image, &content).unwrap();
         let created = self.run(0, &format!("volume create v --from {}", image.display()));
@@ -57,10 +62,6 @@ impl Cluster {
         self.until_running(0, "g");
     }
 
-    fn volume_v(&self) -> Value {
-        self.run(0, "volume list")["items"][0].clone()
-    }
-
     fn source_stage(&self) -> Option<Leaving> {
         let mut client = Client::connect(self.sockets(0).first()?).ok()?;
         Some(client.standing().ok()?.departure?.stage)
@@ -71,15 +72,6 @@ impl Cluster {
         self.run(0, &format!("{MIGRATE} --bandwidth {bandwidth}"));
         self.until("the source copies", |cluster| {
             matches!(cluster.source_stage()?, Leaving::Copying).then_some(())
-        });
-    }
-
-    fn await_phase(&self, migration: &str, phase: &str) {
-        self.until(&format!("{migration} is {phase}"), |cluster| {
-            let all = cluster.run(0, "migration list");
-            let mut all = all["items"].as_array()?.iter();
-            all.any(|found| found["name"] == migration && found["phase"] == phase)
-                .then_some(())
         });
     }
 
@@ -113,12 +105,17 @@ impl Cluster {
 fn a_vm_that_never_ran_at_the_target_continues_and_can_migrate_later() {
     let cluster = Cluster::of(2);
     let (volume, _) = cluster.import_volume();
-    cluster.run_with_volume("heartbeat=20 every=200 check=4M,rate:1 blk=rate:50,size:1M,flush:1");
+    cluster.run_with_volume("heartbeat=1000 every=200 check=4M,rate:1 blk=rate:50,size:1M,flush:1");
     let process = cluster.process_ids(0);
     cluster.begin_slow_migration("1M");
     let copy = File::open(cluster.default_pool(1).join(&volume)).unwrap();
     fcntl_lock(&copy, FlockOperation::NonBlockingLockShared).unwrap();
-    cluster.await_phase("g-2", "aborted");
+    let migration = cluster.api(0).show::<Migration>("g-2").raw();
+    cluster.until("the migration is aborted", |_| {
+        migration
+            .wait()
+            .is_ok_and(|found| found["phase"] == "aborted")
+    });
     cluster.await_only_copy(0, &volume);
     cluster.until_running(0, "g");
     assert_eq!(cluster.process_ids(0), process);
@@ -139,10 +136,7 @@ fn a_volume_whose_file_is_missing_does_not_become_a_blank_disk() {
         let aside = cluster.lab.dir().join(vm);
         fs::rename(&file, &aside).unwrap();
         let error = cluster.refused(0, &format!("vm start {vm}"), 13);
-        assert!(
-            error.contains(volume) && error.contains("missing"),
-            "{error}"
-        );
+        assert_contains_all(&error, &[volume, "missing"]);
         assert!(!file.exists());
         fs::rename(&aside, &file).unwrap();
         cluster.until_running(0, vm);
@@ -179,5 +173,5 @@ fn a_volume_of_a_removed_node_can_be_deleted() {
     cluster.until_lost(0, 1);
     cluster.run(0, "node remove b --force");
     cluster.run(0, "volume delete v");
-    assert_eq!(cluster.volume_v(), Value::Null);
+    assert_eq!(cluster.names("volume"), [""; 0]);
 }

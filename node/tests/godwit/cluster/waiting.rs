@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::volume_safety::assert_no_write_lost;
 use super::{Cluster, NAMES};
-use crate::support::{PATIENCE, field};
+use crate::support::{PATIENCE, field, string};
 
 thread_local! {
     /// What this thread last got from a cluster, which a wait shows when it fails.
@@ -86,12 +86,30 @@ impl Cluster {
         });
     }
 
-    /// Waits until a VM has touched `bytes` of its memory.
+    /// Waits until a node has no guest process that answers.
     #[track_caller]
-    pub(super) fn until_resident(&self, name: &str, bytes: u64) {
-        self.until("the VM has filled its memory", |cluster| {
-            cluster.try_vm(0, name)["usage"]["resident_bytes"].as_u64() >= Some(bytes)
+    pub(super) fn until_no_guest_on(&self, node: usize) {
+        until("no guest process is left", || {
+            self.processes(node).is_empty()
         });
+    }
+
+    /// Waits until the only VM on `node` has printed a line that begins with `start`, and returns the last such line.
+    #[track_caller]
+    pub(super) fn until_line(&self, node: usize, start: &str) -> String {
+        until(&format!("the guest prints {start:?}"), || {
+            self.last_line(node, start)
+        })
+    }
+
+    /// Waits until a migration has a receipt, and returns that.
+    #[track_caller]
+    pub(super) fn receipt(&self, via: usize, migration: &Value) -> Value {
+        let show = format!("migration receipt {}", string(&migration["name"]));
+        self.until("there is a receipt", |cluster| {
+            let found = cluster.ask(via, &show);
+            (found.code == Some(0)).then_some(found.document)
+        })
     }
 
     /// Waits until the only VM on `node` has made more than `writes` disk writes, checks that it lost none, and returns their number.
@@ -140,10 +158,12 @@ impl Cluster {
         });
     }
 
-    /// Waits until the only VM on `node` has filled the memory of `workload`. Until then, even a slow migration is short.
-    pub(super) fn until_filled(&self, node: usize, workload: &str) {
-        until("the VM has filled its memory", || {
-            self.last_line(node, &format!("{workload} id="))
+    /// Waits until a VM has filled the memory of its workload. Until then, even a slow migration is short.
+    #[track_caller]
+    pub(super) fn until_filled(&self, name: &str) {
+        self.until("the VM has filled its memory", |cluster| {
+            let log = cluster.serial_log(&cluster.try_vm(0, name));
+            log.is_some_and(|log| log.contains(" filled="))
         });
     }
 

@@ -3,10 +3,11 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread::{self, JoinHandle};
+use std::sync::atomic::Ordering;
+use std::thread;
 use std::time::{Duration, Instant};
+
+use crate::support::Background;
 
 const LOOK: Duration = Duration::from_millis(2);
 
@@ -21,37 +22,26 @@ pub(super) struct Run {
 }
 
 /// A thread that watches the guests of some nodes.
-pub(super) struct Witness {
-    stop: Arc<AtomicBool>,
-    thread: Option<JoinHandle<BTreeMap<PathBuf, Run>>>,
-}
+pub(super) struct Witness(Background<BTreeMap<PathBuf, Run>>);
 
 impl Witness {
     /// Watches the nodes with these directories.
     pub(super) fn of(nodes: Vec<PathBuf>) -> Self {
-        let stop = Arc::new(AtomicBool::new(false));
-        let stopped = stop.clone();
-        let watch = move || {
+        Self(Background::start(move |is_over| {
             let mut runs = BTreeMap::new();
-            while !stopped.load(Ordering::Acquire) {
+            while !is_over.load(Ordering::Acquire) {
                 for node in &nodes {
                     look(node, &mut runs);
                 }
                 thread::sleep(LOOK);
             }
             runs
-        };
-        Self {
-            stop,
-            thread: Some(thread::spawn(watch)),
-        }
+        }))
     }
 
     /// All processes in which guests said something, the first first.
-    pub(super) fn end(mut self) -> Vec<Run> {
-        self.stop.store(true, Ordering::Release);
-        let thread = self.thread.take().expect("it is ended once");
-        in_order(thread.join().unwrap())
+    pub(super) fn end(self) -> Vec<Run> {
+        in_order(self.0.end())
     }
 }
 
@@ -59,12 +49,6 @@ fn in_order(runs: BTreeMap<PathBuf, Run>) -> Vec<Run> {
     let mut runs: Vec<_> = runs.into_values().collect();
     runs.sort_by_key(|run| run.from);
     runs
-}
-
-impl Drop for Witness {
-    fn drop(&mut self) {
-        self.stop.store(true, Ordering::Release);
-    }
 }
 
 fn look(node: &Path, runs: &mut BTreeMap<PathBuf, Run>) {

@@ -2,7 +2,7 @@
 
 use super::Cluster;
 use super::sites::Site;
-use crate::support::{cli, succeed};
+use crate::support::{assert_contains, cli, succeed};
 
 #[test]
 fn a_worker_runs_and_migrates_vms_but_cannot_manage_the_cluster() {
@@ -10,8 +10,7 @@ fn a_worker_runs_and_migrates_vms_but_cannot_manage_the_cluster() {
     let mut cluster = Cluster::of(2);
     let worker = cluster.add(Site::shared());
     let token = succeed(cli("cluster token --worker --data-dir").arg(&cluster.nodes[0].dir));
-    let joined = cluster.join(worker, token.trim());
-    assert!(joined.status.success(), "{joined:?}");
+    cluster.join(worker, token.trim()).assert_success();
     cluster.start(worker);
     cluster.until("the worker is ready", |cluster| {
         let node = cluster.ask(0, "node show c").document;
@@ -40,13 +39,9 @@ fn a_worker_runs_and_migrates_vms_but_cannot_manage_the_cluster() {
     }
     assert_eq!(cluster.runs_on(worker, "web"), Some(0));
     let audit = cluster.answered(worker, "audit");
-    assert!(
-        audit.code == Some(0)
-            && audit.stderr.contains("is a worker")
-            && !audit.stderr.contains("did not respond"),
-        "{}",
-        audit.stderr
-    );
+    assert_eq!(audit.code, Some(0), "{}", audit.stderr);
+    assert_contains(&audit.stderr, "is a worker");
+    assert!(!audit.stderr.contains("did not respond"));
     let export = cluster.ask(worker, "audit --export");
     export.assert_failed("is a worker");
 
@@ -59,12 +54,8 @@ fn a_worker_runs_and_migrates_vms_but_cannot_manage_the_cluster() {
     let status = cluster.run(0, "cluster status");
     assert_eq!(status["voters"].as_array().unwrap().len(), 1, "{status:#}");
     assert_ne!(status["voters"][0]["name"], "c");
-    let has_key = |node: usize| {
-        cluster.nodes[node]
-            .dir
-            .join("identity/authority.key")
-            .exists()
-    };
+    let dirs = cluster.lab.data_dirs();
+    let has_key = |node: usize| dirs[node].join("identity/authority.key").exists();
     assert!(has_key(0) && !has_key(worker));
 
     // The worker has a copy of the log, in which a token would let it pose as the source of any migration.

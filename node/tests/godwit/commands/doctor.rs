@@ -1,6 +1,5 @@
 //! `godwit doctor` on this machine, whatever it has.
 
-use std::collections::BTreeSet;
 use std::os::unix::fs::PermissionsExt;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -9,7 +8,9 @@ use std::{fs, thread};
 use serde_json::Value;
 
 use super::{Daemon, Ran, fake};
+use crate::private::mode;
 use crate::reach::{in_own_namespaces, shell};
+use crate::support::{assert_contains, names, string};
 
 /// Runs the command, and checks that its exit code is that of the first problem. The findings by subject.
 fn examine(daemon: &Daemon, args: &str) -> Vec<Value> {
@@ -59,18 +60,10 @@ fn a_node_and_the_other_members_are_looked_at_through_its_daemon() {
     thread::sleep(fake::options().usage_period);
     let findings = examine(&daemon, "");
     let silent = about(&findings, "members");
-    assert_eq!(
-        (&silent["state"], &silent["code"]),
-        (&"problem".into(), &69.into())
-    );
-    assert!(
-        silent["text"].as_str().unwrap().contains("from b"),
-        "{silent}"
-    );
-    assert!(
-        silent["fix"].as_str().unwrap().contains("127.0.0.2:7400"),
-        "{silent}"
-    );
+    assert_eq!(silent["state"], "problem");
+    assert_eq!(silent["code"], 69);
+    assert_contains(&string(&silent["text"]), "from b");
+    assert_contains(&string(&silent["fix"]), "127.0.0.2:7400");
 }
 
 #[test]
@@ -122,15 +115,8 @@ fn a_machine_whose_daemon_is_dead_is_examined_without_a_change() {
         let findings = examine(&daemon, silent);
         assert_eq!(about(&findings, "node")["code"], code, "{findings:#?}");
     }
-    let names: BTreeSet<_> = fs::read_dir(&node)
-        .unwrap()
-        .map(|file| file.unwrap().file_name())
-        .collect();
-    assert_eq!(names, ["config.json".into()].into());
-    assert_eq!(
-        fs::metadata(&node).unwrap().permissions().mode() & 0o777,
-        0o755
-    );
+    assert_eq!(names(&node), ["config.json"]);
+    assert_eq!(mode(&node), 0o755);
 }
 
 #[test]

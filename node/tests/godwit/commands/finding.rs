@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 
 use super::{Daemon, terminal};
-use crate::support::items;
+use crate::support::{assert_contains_all, items, string};
 
 /// Runs a command at a terminal at which `keys` are typed. Its exit code, and what was shown.
 fn typed(daemon: &Daemon, args: &str, keys: &str) -> (i32, String) {
@@ -25,10 +25,7 @@ fn typed(daemon: &Daemon, args: &str, keys: &str) -> (i32, String) {
 fn scripts_get_an_object_by_its_whole_name_or_by_six_digits_of_its_id() {
     let daemon = Daemon::start();
     daemon.ok("vm create web-2");
-    let id = daemon.json("vm show web-2")["id"]
-        .as_str()
-        .unwrap()
-        .to_owned();
+    let id = string(&daemon.json("vm show web-2")["id"]);
     for start in [6, 8, 9, 20, 36] {
         let found = daemon.json(&format!("vm show {}", &id[..start]));
         assert_eq!(found["name"], "web-2", "{start}");
@@ -38,17 +35,11 @@ fn scripts_get_an_object_by_its_whole_name_or_by_six_digits_of_its_id() {
         daemon.fails(60, &format!("vm stop {none}"));
     }
     // The ids of the made-up nodes differ in their last digits.
-    let node = daemon.json("node show a")["id"]
-        .as_str()
-        .unwrap()
-        .to_owned();
+    let node = string(&daemon.json("node show a")["id"]);
     let several = items(&daemon.json("node list")).len();
     if several > 1 && daemon.json("node show b")["id"].as_str().unwrap()[..6] == node[..6] {
         let refused = daemon.fails(2, &format!("node show {}", &node[..6]));
-        assert!(
-            refused.contains("a (") && refused.contains("b ("),
-            "{refused}"
-        );
+        assert_contains_all(&refused, &["a (", "b ("]);
     }
     let stopped = daemon.ok(&format!("vm stop {}", &id[..8]));
     assert_eq!(stopped.trim(), "VM web-2 has stopped");

@@ -9,7 +9,7 @@ use godwit_testkit::until;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::{Daemon, Ran};
-use crate::support::{items, until_exit};
+use crate::support::{assert_starts, items, ran, until_exit};
 
 /// Whether SIGINT waits for a process to take it (`SigBlk` of proc(5)), or the process has ended.
 fn holds_back_interrupts(pid: u32) -> bool {
@@ -70,12 +70,8 @@ fn ctrl_c_leaves_each_kind_of_operation_running_and_it_can_be_canceled() {
         let daemon = Daemon::start();
         daemon.fake.raise_level();
         daemon.hold.store(true, Ordering::SeqCst);
-        for line in [
-            "volume create v --pool local --size 1G",
-            "vm create web --disk v",
-        ] {
-            daemon.ok(line);
-        }
+        daemon.ok("volume create v --pool local --size 1G");
+        daemon.ok("vm create web --disk v");
         interrupt(&daemon, line);
         let list = daemon.json("operation list");
         let mut records = list["items"].as_array().unwrap().iter();
@@ -94,13 +90,8 @@ fn a_command_that_is_interrupted_says_how_its_work_goes_on_and_how_to_cancel_it(
     let said = interrupt(&daemon, "vm migrate web");
     daemon.hold.store(false, Ordering::SeqCst);
     assert!(said.contains("godwit migration cancel "), "{said}");
-    let id = said
-        .split("migration watch ")
-        .nth(1)
-        .unwrap()
-        .split('`')
-        .next()
-        .unwrap();
+    let (_, rest) = said.split_once("migration watch ").unwrap();
+    let (id, _) = rest.split_once('`').unwrap();
     let moved = daemon.ok(&format!("migration watch {id}"));
     assert!(moved.contains("VM web is running on node b"), "{moved}");
 }
@@ -111,11 +102,9 @@ fn a_command_that_ignores_interrupts_does_not_say_that_it_ends() {
     daemon.ok("vm create web --node a");
     let command = daemon.command("vm migrate web");
     let script = r#"trap '' INT; "$@" & for _ in $(seq 500); do kill -INT $! || break; sleep 0.01; done; wait $!"#;
-    let ended = through("sh", &["-c", script, "sh"], &command)
-        .output()
-        .unwrap();
-    assert!(ended.status.success(), "{ended:?}");
-    let said = String::from_utf8(ended.stderr).unwrap();
+    let ended = ran(&mut through("sh", &["-c", script, "sh"], &command));
+    assert_eq!(ended.code, 0, "{ended:?}");
+    let said = ended.stderr;
     assert!(!said.contains("continues in the background"), "{said}");
 }
 
@@ -124,10 +113,7 @@ fn a_move_is_tried_without_moving_the_guest() {
     let daemon = Daemon::start();
     daemon.ok("vm create web --node a");
     let plan = daemon.ok("vm migrate web --dry-run");
-    assert!(
-        plan.starts_with("VM web would be placed on node b\n"),
-        "{plan}"
-    );
+    assert_starts(&plan, "VM web would be placed on node b\n");
     assert!(plan.contains("converges      yes"), "{plan}");
     let plan = daemon.json("vm migrate web --dry-run --to b");
     assert_eq!(plan["forecast"]["converges"], true);

@@ -1,6 +1,7 @@
 //! The details that lists and errors give to operators.
 
 use super::Daemon;
+use crate::support::assert_contains;
 
 #[test]
 fn vm_list_and_show_have_the_addresses_of_nics() {
@@ -25,8 +26,7 @@ fn node_list_and_show_have_the_version_that_the_node_reports() {
     };
     assert_eq!(last_column("node list"), ["VERSION", "0.1.0", "0.1.0"]);
     assert_eq!(last_column("node list --stale"), ["VERSION", "-", "-"]);
-    let shown = daemon.ok("node show a");
-    assert!(shown.contains(" 0.1.0\n"), "{shown}");
+    daemon.shows("node show a", " 0.1.0\n");
 }
 
 #[test]
@@ -53,11 +53,9 @@ fn a_vm_with_the_name_of_another_vms_migration_is_selected_with_an_option() {
     daemon.ok(&format!("vm create {name} --node a"));
     daemon.ok(&format!("vm migrate {name}"));
 
-    let output = daemon.command(&format!("migration watch {name}")).output();
-    let output = output.unwrap();
-    let warning = String::from_utf8_lossy(&output.stderr);
-    assert!(warning.contains("is a migration of VM web;"), "{warning}");
-    assert!(String::from_utf8_lossy(&output.stdout).contains("VM web is running"));
+    let watched = daemon.run(&format!("migration watch {name}"));
+    assert_contains(&watched.stderr, "is a migration of VM web;");
+    assert_contains(&watched.stdout, "VM web is running");
     let text = daemon.ok(&format!("migration watch --vm {name}"));
     assert!(text.contains(&format!("VM {name} is running")), "{text}");
 }

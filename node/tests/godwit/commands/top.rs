@@ -32,10 +32,8 @@ fn what_is_used_is_a_table_or_a_document_without_a_terminal() {
     assert!(!daemon.ok("top --guests").contains("NODE  STATE"));
     let found = daemon.json("top --nodes --sort name");
     assert!(found["guests"].is_null());
-    assert_eq!(
-        (&found["nodes"][0]["name"], &found["nodes"][1]["name"]),
-        (&"a".into(), &"b".into())
-    );
+    assert_eq!(found["nodes"][0]["name"], "a");
+    assert_eq!(found["nodes"][1]["name"], "b");
     assert_eq!(found["nodes"][1]["written_bytes_per_second"], 1 << 20);
 }
 

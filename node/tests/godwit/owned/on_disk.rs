@@ -3,6 +3,8 @@
 use std::path::Path;
 use std::time::Duration;
 
+use godwit_guest::guest_process::client::Client;
+use godwit_guest::guest_process::spawn::GuestProcess;
 use godwit_proto::cluster::{DiskLease, DiskOwner, LeaseProfile};
 use godwit_proto::id::{Epoch, NodeId};
 use godwit_proto::process::{DiskTerms, ExitReason, GuestState, Mandate, MandateState, Origin};
@@ -41,6 +43,16 @@ fn on_disk(dir: &Path, epoch: u64, origin: Origin, before: Option<u64>) -> Manda
     }
 }
 
+/// A process that runs a guest under epoch 5, by its lease in the pool `dir` alone.
+fn running(dir: &Path, name: &str) -> (GuestProcess, Client) {
+    let (process, mut client) = process(dir, name);
+    let mandate = on_disk(dir, 5, Origin::FailedOver, None);
+    client.mandate(mandate).unwrap();
+    client.create(&spec()).unwrap();
+    until(&mut client, |client| state(client) == GuestState::Running);
+    (process, client)
+}
+
 /// What lies on the disk.
 fn found(dir: &Path) -> DiskLease {
     let block = std::fs::read(dir.join("leases/guest")).unwrap();
@@ -51,12 +63,8 @@ fn found(dir: &Path) -> DiskLease {
 #[test]
 fn a_guest_whose_lease_on_the_disk_is_renewed_runs_on_without_its_node() {
     let dir = tempfile::tempdir().unwrap();
-    let (_process, mut client) = process(dir.path(), "one");
-    let mandate = on_disk(dir.path(), 5, Origin::FailedOver, None);
-    client.mandate(mandate).unwrap();
-    client.create(&spec()).unwrap();
     // The node proves nothing at all.
-    until(&mut client, |client| state(client) == GuestState::Running);
+    let (_process, mut client) = running(dir.path(), "one");
     let first = found(dir.path());
     assert_eq!((first.owner.epoch, first.released), (Epoch::new(5), false));
     stays_true(TWO_LEASES, "the VM runs", || {
@@ -70,11 +78,8 @@ fn a_guest_whose_lease_on_the_disk_is_renewed_runs_on_without_its_node() {
 #[test]
 fn who_takes_over_waits_for_the_lease_on_the_disk_and_the_one_before_never_runs_again() {
     let dir = tempfile::tempdir().unwrap();
-    let (old_process, mut old) = process(dir.path(), "old");
-    old.mandate(on_disk(dir.path(), 5, Origin::FailedOver, None))
-        .unwrap();
-    old.create(&spec()).unwrap();
-    until(&mut old, |old| state(old) == GuestState::Running);
+    let (old_process, mut old) = running(dir.path(), "old");
+
     let (_process, mut new) = process(dir.path(), "new");
     new.mandate(on_disk(dir.path(), 6, Origin::FailedOver, None))
         .unwrap();
@@ -99,12 +104,7 @@ fn who_takes_over_waits_for_the_lease_on_the_disk_and_the_one_before_never_runs_
 #[test]
 fn the_lease_on_the_disk_goes_along_with_a_guest_that_is_moved() {
     let dir = tempfile::tempdir().unwrap();
-    let (_source, mut source) = process(dir.path(), "source");
-    source
-        .mandate(on_disk(dir.path(), 5, Origin::FailedOver, None))
-        .unwrap();
-    source.create(&spec()).unwrap();
-    until(&mut source, |source| state(source) == GuestState::Running);
+    let (_source, mut source) = running(dir.path(), "source");
     let coming = on_disk(dir.path(), 6, Origin::Moved(MOVE), Some(5));
     let (_target, mut target, to, token) = awaiting_with(dir.path(), coming);
     assert_eq!(found(dir.path()).owner.epoch, Epoch::new(5));
