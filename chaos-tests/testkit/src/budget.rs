@@ -29,7 +29,7 @@ impl Load {
     /// A cluster with a few mostly idle VMs, and the commands that poll it.
     #[must_use]
     pub const fn cluster(nodes: usize) -> Self {
-        Self(8 + 5 * nodes)
+        Self(6 + 4 * nodes)
     }
 }
 

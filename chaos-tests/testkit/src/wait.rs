@@ -104,7 +104,7 @@ pub fn stays_true<O: Observation>(period: Duration, what: &str, mut check: impl 
 
 /// Short waits end promptly, and in long ones a check that starts a process takes only a few percent of a core.
 fn pause(waited: Duration, check_time: Duration) {
-    let longest = (check_time * 20).clamp(Duration::from_millis(10), Duration::from_millis(200));
+    let longest = (check_time * 50).clamp(Duration::from_millis(10), Duration::from_millis(200));
     thread::sleep((waited / 4).clamp(Duration::from_micros(100), longest));
 }
 
