@@ -163,9 +163,9 @@ async fn export(
         .unwrap_or_else(|error| Err(error.into()))
         .map_err(|error| {
             let dir = scratch_dir();
-let text = format!("cannot write a temporary file in {}: {error}", dir.display());
-let fix = "set TMPDIR of `godwit ui` or of the node to a directory with free space, or use `godwit volume export`";
-CodedError::new(ErrorCode::Disk, text).with_fix(fix)
+            let text = format!("cannot write a temporary file in {}: {error}", dir.display());
+            let fix = "set TMPDIR of `godwit ui` or of the node to a directory with free space, or use `godwit volume export`";
+            CodedError::new(ErrorCode::Disk, text).with_fix(fix)
         })?;
     // The name goes into a header.
     let stem = volume

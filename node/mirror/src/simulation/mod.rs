@@ -346,9 +346,8 @@ impl World {
         };
         let is_clean = |id| {
             self.disks.get(&id).is_some_and(|(_, disk)| {
-                let disk = disk.borrow();
-                disk.size == committed_size(&self.log)
-                    && (view.wanted == 1 || disk.metadata.marks.0.iter().all(|marks| *marks == 0))
+                let is_unmarked = disk.borrow().metadata.marks.0.iter().all(|m| *m == 0);
+                disk.borrow().size == committed_size(&self.log) && (view.wanted == 1 || is_unmarked)
             })
         };
         self.processes

@@ -42,7 +42,7 @@ pub(in crate::cli) fn read_files(mut socket: &File) -> ExitCode {
             Error::Unreadable(_) | Error::Output(_) => (ErrorCode::Disk, RESTORE_INSTEAD.into()),
         };
         let text = super::escape(error.to_string().as_bytes());
-Failure::from(&CodedError::new(code, text).with_fix(fix))
+        Failure::from(&CodedError::new(code, text).with_fix(fix))
     });
     let result = serde_json::json!(failure).to_string();
     socket
