@@ -336,8 +336,7 @@ fn a_vm_keeps_writing_while_its_s3_target_hangs_and_the_backup_shows_one_moment(
 
     // The guest's region comes last, behind more data than the worker can hold.
     let image = cluster.lab.dir().join("data.raw");
-    let words = (1..12_u64 << 20).map(|word| word.pow(2).wrapping_mul(0x9e37_79b9_7f4a_7c15));
-    fs::write(&image, Vec::from_iter(words.flat_map(u64::to_le_bytes))).unwrap();
+    shell(&format!("head -c 96M /dev/urandom >{}", image.display()));
     cluster.run(0, &format!("volume create data --from {}", image.display()));
     cluster.run(0, "volume create v --size 32M");
     let writes = FAST_WRITES.replace("blk=", "blk=1,");

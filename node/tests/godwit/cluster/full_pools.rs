@@ -12,6 +12,7 @@ use serde_json::Value;
 
 use super::Cluster;
 use super::full_disks::fill;
+use super::volume_safety::incompressible;
 use crate::reach::{in_own_namespaces, shell};
 use crate::support::{assert_contains, assert_contains_all};
 
@@ -81,8 +82,7 @@ fn a_migration_needs_space_for_the_allocated_bytes_of_its_disks() {
     let cluster = Cluster::of(2);
     let pool = SmallPool::mount(&cluster, 1, 8);
     let image = cluster.lab.dir().join("data.raw");
-    let data: Vec<u8> = (1..=3_u32 << 20).flat_map(u32::to_le_bytes).collect();
-    fs::write(&image, data).unwrap();
+    fs::write(&image, incompressible(12)).unwrap();
     let create = "volume create --node a";
     cluster.run(0, &format!("{create} big --from {}", image.display()));
     cluster.run(0, &format!("{create} thin --size 32M"));

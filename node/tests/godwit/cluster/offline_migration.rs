@@ -8,6 +8,7 @@ use godwit_proto::api::Migration;
 
 use super::Cluster;
 use super::full_pools::SmallPool;
+use super::volume_safety::incompressible;
 use crate::reach::in_own_namespaces;
 
 /// The stopped VM `db` on node a, with a disk of data and holes, and a large blank one. It would overwrite the first if it ran.
@@ -19,7 +20,7 @@ struct StoppedVm {
 impl StoppedVm {
     fn create(cluster: &Cluster) -> Self {
         let image = cluster.lab.dir().join("data.raw");
-        let data: Vec<u8> = (1..=1_u32 << 20).flat_map(u32::to_le_bytes).collect();
+        let data = incompressible(4);
         let file = File::create(&image).unwrap();
         file.set_len(16 << 20).unwrap();
         for offset in [0, (7 << 20) + 700] {

@@ -11,8 +11,7 @@ use crate::support::open_for_writing;
 impl Cluster {
     /// Waits until `file` has `content`, followed by zeros up to `mib`.
     fn await_grown(&self, file: &Path, content: &[u8], mib: usize) {
-        let mut expected = content.to_vec();
-        expected.resize(mib << 20, 0);
+        let expected = [content, &vec![0; (mib << 20) - content.len()]].concat();
         self.until("the file has grown", |_| {
             (fs::read(file).ok()? == expected).then_some(())
         });
@@ -123,5 +122,5 @@ fn the_disk_of_a_stopped_vm_grows_after_a_migration_and_migrates_again() {
     assert_eq!(found.len(), 20 << 20);
     // The guest writes only to the start.
     assert!(found[2 << 20..4 << 20] == content[2 << 20..]);
-    assert!(found[4 << 20..].iter().all(|byte| *byte == 0));
+    assert!(found[4 << 20..] == vec![0; 16 << 20]);
 }

@@ -162,7 +162,7 @@ fn a_vm_with_a_local_disk_from_an_image_and_a_published_port_migrates_during_the
     cluster.reached_by("default", NODES);
     until_all_have(&cluster, "default");
 
-    let image = incompressible();
+    let image = incompressible(4);
     let file = cluster.lab.dir().join("base.raw");
     std::fs::write(&file, &image).unwrap();
     cluster.run(0, &format!("image import {}", file.display()));

@@ -25,10 +25,11 @@ pub(super) fn assert_no_write_lost(report: &str) {
     }
 }
 
-/// 4 MiB that do not compress.
-pub(super) fn incompressible() -> Vec<u8> {
-    let words = (0..1 << 19).map(|word: u64| word.wrapping_mul(0x9e37_79b9_7f4a_7c15));
-    words.flat_map(u64::to_le_bytes).collect()
+/// So many MiB that do not compress.
+pub(super) fn incompressible(mib: u64) -> Vec<u8> {
+    // Not `flat_map`, which takes a call per byte without optimization.
+    let word = |index: u64| index.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_le_bytes();
+    Vec::from_iter((0..mib << 17).map(word)).into_flattened()
 }
 
 impl Cluster {
@@ -47,9 +48,9 @@ impl Cluster {
             .collect()
     }
 
-    /// Creates volume `v` on the first node from [`incompressible`] data. Returns its id and content.
+    /// Creates volume `v` on the first node from 4 MiB that do not compress. Returns its id and content.
     pub(super) fn import_volume(&self) -> (String, Vec<u8>) {
-        let content = incompressible();
+        let content = incompressible(4);
         let image = self.lab.dir().join("image");
         fs::write(&image, &content).unwrap();
         let created = self.run(0, &format!("volume create v --from {}", image.display()));
