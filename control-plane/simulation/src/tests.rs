@@ -382,9 +382,10 @@ fn assert_found(broken: Broken, expected: &[&str]) {
     let first = match broken {
         Broken::ForwardedLapse => 16,
         Broken::StaleCopy => 50,
-        Broken::NoSourceCheck => 35,
-        Broken::SingleReport => 13,
-        Broken::NoSeal => 10,
+        Broken::NoSourceCheck => 45,
+        Broken::SingleReport => 49,
+        Broken::NoSeal => 22,
+        Broken::FromArrival | Broken::NoRelinquish => 5,
         _ => 0,
     };
     for seed in first..10 * SEEDS {
