@@ -1,6 +1,8 @@
 //! Brings the guests of a drained node back.
 
-use godwit_proto::cluster::{DrainPlan, DrainWay, Guest, Owner, PlannedMove};
+use std::collections::BTreeSet;
+
+use godwit_proto::cluster::{CordonCause, DrainPlan, DrainWay, Guest, Owner, PlannedMove, limits};
 use godwit_proto::id::{GuestId, NodeId};
 use godwit_proto::migrate::Terms;
 
@@ -40,6 +42,28 @@ pub fn call_home(state: &State, node: NodeId, terms: Terms) -> Option<DrainPlan>
         parallel: drain.parallel,
         moves: back.collect(),
     })
+}
+
+/// Adds the VMs that an earlier drain has moved away to the `plan` of a new one, if that drain's cordon is still in place.
+/// A node has only one plan, so a restore would otherwise forget them.
+pub fn keep_earlier_moves(state: &State, plan: &mut DrainPlan) {
+    let cause = state.node(plan.node).and_then(|node| node.cordon_cause());
+    let is_continued = matches!(
+        cause,
+        Some(CordonCause::Drained | CordonCause::DrainAborted)
+    );
+    let earlier = state.drain_plan(plan.node);
+    let Some(earlier) = earlier.filter(|earlier| is_continued && earlier.way == DrainWay::Out)
+    else {
+        return;
+    };
+    let planned: BTreeSet<GuestId> = plan.moves.iter().map(|one| one.guest).collect();
+    let moved = earlier.moves.iter().filter(|one| {
+        let is_at_target = |guest: &Guest| guest.ownership.hosts().any(|host| host == one.target);
+        !planned.contains(&one.guest) && state.guest(one.guest).is_some_and(is_at_target)
+    });
+    let room = limits::MAX_PLANNED_MOVES.saturating_sub(plan.moves.len());
+    plan.moves.extend(moved.take(room).cloned());
 }
 
 /// A VM that migrates in place stays where it is.

@@ -10,7 +10,9 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::{Outcome, Round, Timer, with_causes};
 use crate::commands;
-use crate::plan::{Return, call_home, check_room_to_drain, evacuate, returns, survival};
+use crate::plan::{
+    Return, call_home, check_room_to_drain, evacuate, keep_earlier_moves, returns, survival,
+};
 use crate::scheduler::Rejection;
 
 /// The reason that a node shows between its cordon and its drain.
@@ -162,6 +164,7 @@ impl Round<'_> {
         let id = OperationId::from_bytes(xxh3_128(seed.as_bytes()).to_be_bytes());
         let mut plan = commands::drain_plan(node.id, id, live.map(|one| (one.guest, one.target)));
         plan.terms.retain_ms = Some(RETAIN_MS);
+        keep_earlier_moves(self.state, &mut plan);
         self.advance(node, Step::Draining, Some(plan))
     }
 

@@ -5,7 +5,7 @@ use std::hash::Hasher;
 use axum::http::StatusCode;
 use axum::response::Response;
 use godwit_control_plane::controller::needs_space;
-use godwit_control_plane::plan::{Evacuation, call_home, evacuate_with};
+use godwit_control_plane::plan::{Evacuation, call_home, evacuate_with, keep_earlier_moves};
 use godwit_control_plane::scheduler::Space;
 use godwit_proto::api::{self, StartDrain, StartRestore};
 use godwit_proto::cluster::{
@@ -139,7 +139,7 @@ pub(in super::super) async fn begin(
             epoch: None,
             departure: None,
         });
-        let plan = DrainPlan {
+        let mut plan = DrainPlan {
             node,
             operation,
             way: DrainWay::Out,
@@ -147,6 +147,7 @@ pub(in super::super) async fn begin(
             parallel: request.parallel,
             moves: moves.collect(),
         };
+        keep_earlier_moves(state, &mut plan);
         let drain = NodeCommand::Drain {
             node,
             operation,

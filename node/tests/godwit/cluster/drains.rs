@@ -38,6 +38,8 @@ fn a_drain_does_what_its_plan_says_names_who_stays_and_is_undone() {
     cluster.run(0, "node drain a --retain 60");
     let node = cluster.run(0, "node show a");
     assert_eq!(node["guests"], 0);
+    // A drain of the empty node must not forget which VMs have left.
+    cluster.run(0, "node drain a");
 
     let back = cluster.run(0, "node restore a");
     assert_eq!(back["guests"].as_array().unwrap().len(), 4, "{back:#}");
