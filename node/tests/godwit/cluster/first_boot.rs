@@ -99,10 +99,11 @@ fn the_image_determines_seed_and_ssh_user_and_ssh_waits_for_the_guest() {
         assert_contains(&settings, &format!("user {user}\n"));
     }
 
-    // The test guest has no TCP, so this namespace takes over its address.
+    // The test guest has no TCP, so this namespace takes over its address. Any address or specific route would count as an
+    // overlap, and the daemon's next check would take the network down. The rule makes the local table go before the main one.
     let vm = cluster.vm(0, "web");
     let address = vm["networks"][0]["address"].as_str().unwrap();
-    shell(&format!("ip address add {address}/32 dev lo"));
+    shell("ip rule add priority 1 lookup local; ip route add local 0.0.0.0/1 dev lo");
     for (words, cause) in [("db", "not running"), ("web --wait 1", "cannot connect")] {
         assert_contains(&ran(&mut ssh(words, "")).stderr, cause);
     }
