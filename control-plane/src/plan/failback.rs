@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use godwit_proto::cluster::{CordonCause, DrainPlan, DrainWay, Guest, Owner, PlannedMove, limits};
+use godwit_proto::cluster::{
+    CordonCause, DrainPlan, DrainWay, Guest, Node, Owner, PlannedMove, limits,
+};
 use godwit_proto::id::{GuestId, NodeId};
 use godwit_proto::migrate::Terms;
 
@@ -47,7 +49,7 @@ pub fn call_home(state: &State, node: NodeId, terms: Terms) -> Option<DrainPlan>
 /// Adds the VMs that an earlier drain has moved away to the `plan` of a new one, if that drain's cordon is still in place.
 /// A node has only one plan, so a restore would otherwise forget them.
 pub fn keep_earlier_moves(state: &State, plan: &mut DrainPlan) {
-    let cause = state.node(plan.node).and_then(|node| node.cordon_cause());
+    let cause = state.node(plan.node).and_then(Node::cordon_cause);
     let is_continued = matches!(
         cause,
         Some(CordonCause::Drained | CordonCause::DrainAborted)
