@@ -441,7 +441,7 @@ impl OpeningWindow {
     fn handle(self, event: &Event, core: &mut Core) -> Phase {
         let late = core.now - self.asked > WINDOW_IS_FRESH;
         match event {
-            // The guest wrote to memory meanwhile, so the predicted blackout is out of date.
+            // The guest wrote to memory meanwhile, so the predicted downtime is out of date.
             Event::WindowOpened if late && matches!(self.kind, SwitchKind::LastRound(_)) => {
                 core.shown(Shown::Copying, core.now);
                 core.out.push(Command::CollectDirty);

@@ -31,7 +31,7 @@ fn assert_near(what: &str, said: f64, was: f64, factor: f64, ms: f64) {
     assert!(near, "{what}: {said} ms forecast, {was} ms later");
 }
 
-/// A forecast and the move that follows, by the same token. The guest goes on undisturbed.
+/// A forecast and the migration that follows, with the same token. The VM is not disturbed.
 fn forecast_and_move() -> (Value, Value) {
     let dir = &*temp_dir();
     let mut source = run(dir, "a.sock", "2", CALM);

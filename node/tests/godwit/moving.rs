@@ -172,7 +172,7 @@ pub(crate) fn assert_all_memory_intact(guest: &mut Running) {
     (0..3).for_each(|_| assert_memory_intact(guest));
 }
 
-/// The guest goes on, and its next three reports have no lost, repeated or failed write.
+/// The guest continues, and its next three reports have no lost, repeated or failed write.
 #[track_caller]
 pub(crate) fn assert_disk_intact(guest: &mut Running) {
     for _ in 0..3 {

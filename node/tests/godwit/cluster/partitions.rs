@@ -160,7 +160,7 @@ fn a_move_under_way_is_followed_and_cancelled_at_any_node() {
         sent(cluster).filter(|now| *now > before)
     });
     cluster.run(ask, &format!("migration cancel {id}"));
-    cluster.until("the move is given up", |cluster| !is_moving(cluster, ask));
+    cluster.until("the migration fails", |cluster| !is_moving(cluster, ask));
     let ended = cluster.run(ask, "migration list");
     assert_eq!(ended["items"][0]["phase"], "aborted", "{ended:#}");
     assert_eq!(cluster.runs_on(ask, "web"), Some(source));
@@ -177,9 +177,7 @@ fn a_guest_whose_target_is_cut_off_while_it_moves_stays_and_nothing_of_it_is_lef
     let witness = Witness::of(cluster.lab.data_dirs());
     let (source, target) = on_its_way(&cluster);
     cluster.nodes[target].site.cut();
-    cluster.until("the move is given up", |cluster| {
-        !is_moving(cluster, source)
-    });
+    cluster.until("the migration fails", |cluster| !is_moving(cluster, source));
     reach("while the target is away");
     cluster.nodes[target].site.mend();
     cluster.until("nothing is left at the target", |cluster| {
