@@ -123,9 +123,8 @@ impl Survey {
         }
     }
 
-    /// Takes in the next block, in order.
-    pub(crate) fn add(&mut self, found: Found) {
-        let index = self.seen;
+    /// Adds a block, in any order.
+    pub(crate) fn add(&mut self, index: u64, found: Found) {
         self.seen += 1;
         // The next write to go to this block is the first it may lack.
         let missing = match found {
@@ -153,10 +152,6 @@ impl Survey {
 
     pub(crate) fn finished(&self) -> bool {
         self.seen >= self.blocks
-    }
-
-    pub(crate) fn next(&self) -> u64 {
-        self.seen
     }
 }
 
@@ -235,7 +230,9 @@ mod tests {
         let blocks = 4u64;
         let survey = |held: [Found; 4]| {
             let mut survey = Survey::new(blocks);
-            held.into_iter().for_each(|found| survey.add(found));
+            for index in [2, 0, 3, 1] {
+                survey.add(index, held[index as usize]);
+            }
             assert!(survey.finished());
             (survey.last, survey.complete(), survey.empty, survey.bad)
         };

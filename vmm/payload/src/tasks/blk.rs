@@ -44,6 +44,8 @@ pub struct BlkTask {
     requests: [Request; DEPTH],
     survey: Survey,
     surveying: bool,
+    /// The first block that the survey has not requested.
+    unread: u64,
     /// This run: one more than the newest that the disk knew.
     run: u64,
     /// First and next sequence number of this run.
@@ -104,6 +106,7 @@ impl BlkTask {
             requests: [Request::Idle; DEPTH],
             survey: Survey::new(blocks),
             surveying: true,
+            unread: 0,
             run: 0,
             first: 0,
             next: 0,
@@ -179,11 +182,12 @@ impl BlkTask {
             if self.survey.finished() {
                 return self.begin(cpu, now);
             }
-            if !self.requests.contains(&Request::Survey {
-                index: self.survey.next(),
-            }) {
-                let index = self.survey.next();
-                self.send(Request::Survey { index });
+            // Many at once, because each round trip takes milliseconds on a busy host.
+            let first = self.unread;
+            while self.unread < self.blocks && self.send(Request::Survey { index: self.unread }) {
+                self.unread += 1;
+            }
+            if self.unread > first {
                 self.disk.kick();
             }
             return if self.options.poll {
@@ -330,8 +334,9 @@ impl BlkTask {
         let request = core::mem::replace(&mut self.requests[usize::from(slot)], Request::Idle);
         if !done {
             self.errors += 1;
-            // The number was not acknowledged: the same again.
-            if matches!(request, Request::Write { .. }) && self.send(request) {
+            // Neither may leave a gap.
+            let is_repeated = matches!(request, Request::Write { .. } | Request::Survey { .. });
+            if is_repeated && self.send(request) {
                 self.disk.kick();
             }
             return;
@@ -341,7 +346,7 @@ impl BlkTask {
                 let found = block::read(self.disk.data(slot), index);
                 self.has_other_data |=
                     found == Found::Empty && self.disk.data(slot).iter().any(|word| *word != 0);
-                self.survey.add(found);
+                self.survey.add(index, found);
             }
             Request::Write { .. } => {
                 self.writes += 1;
