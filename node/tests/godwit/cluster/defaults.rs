@@ -56,6 +56,7 @@ fn a_new_cluster_has_a_pool_in_the_data_directories_and_a_network_until_they_are
     for node in 0..2 {
         cluster.restart(node);
     }
+    (0..2).for_each(|node| cluster.until_ready(node));
     assert_eq!(cluster.names("pool"), [""; 0]);
     assert_eq!(cluster.names("network"), [""; 0]);
     cluster.run(0, "pool create default");

@@ -58,7 +58,8 @@ fn isolation_and_security_groups_follow_a_vm_through_a_migration_and_a_failover(
     if !can_have_nat() {
         return;
     }
-    let mut cluster = Cluster::with_short_leases(2);
+    // Only the last step is about a lease, and the migrations before it must not lose one.
+    let mut cluster = Cluster::of(2);
     until_all_have(&cluster, "default");
     for project in ["red", "blue"] {
         cluster.run(0, &format!("project create {project}"));
@@ -125,6 +126,7 @@ fn isolation_and_security_groups_follow_a_vm_through_a_migration_and_a_failover(
         output_of(cluster, node.filter(|node| *node != at)?, 2)
     });
     cluster.start(at);
+    cluster.until_ready(at);
     cluster.until_running(at, "red/web");
     assert!(!answers(&socket, "10.86.0.2:7"), "after a failover");
     // ARP passes every security group, so only the isolation stops it.

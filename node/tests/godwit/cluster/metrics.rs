@@ -62,10 +62,8 @@ fn a_node_tells_what_its_guests_take_and_no_other_does() {
     {
         assert!(usage["huge_page_bytes"].as_u64() > Some(0), "{shown}");
     }
-    let name = shown["node"]["name"].as_str().unwrap();
-    let shown = cluster.run(elsewhere, &format!("node show {name}"));
-    assert!(
-        shown["usage"]["available_bytes"].as_u64() > Some(0),
-        "{shown}"
-    );
+    // A node that is slow to answer is shown without its usage.
+    cluster.until("the node's usage is shown", |cluster| {
+        cluster.node(elsewhere, home)["usage"]["available_bytes"].as_u64() > Some(0)
+    });
 }

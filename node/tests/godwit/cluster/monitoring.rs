@@ -128,12 +128,13 @@ fn alerts_and_the_dashboard_name_only_metrics_and_labels_that_nodes_have() {
     let dashboard: Value = serde_json::from_str(&read("grafana/godwit.json")).unwrap();
     let queries = [rules, texts(&dashboard).join("\n")].join("\n");
 
-    let mut cluster = Cluster::with_short_leases(2);
+    let mut cluster = Cluster::of(2);
     let (api, monitoring) = (free_port(), free_port());
     let data = cluster.nodes[0].dir.clone();
     cluster.configure(0, "listen_api", format!("127.0.0.1:{api}"));
     cluster.configure(0, "listen_metrics", format!("127.0.0.1:{monitoring}"));
     cluster.restart(0);
+    cluster.until_ready(0);
     let (api, eve) = (format!("https://127.0.0.1:{api}"), client(&data, "eve"));
     cluster.until("the API is there over TLS", |_| {
         ask(&api, &eve, "node list").code == 0
@@ -144,10 +145,10 @@ fn alerts_and_the_dashboard_name_only_metrics_and_labels_that_nodes_have() {
         format!("godwit {}\n", status["version"].as_str().unwrap())
     );
     // It writes so much that its move takes as long as this test.
-    let busy = "heartbeat=200 dirty=32M,rate:4000,entropy:100";
+    let busy = "heartbeat=200 dirty=8M,rate:250,entropy:100";
     cluster.create_with("busy", busy, "--node a");
     cluster.until_filled("busy");
-    let slowly = "vm migrate busy --mode pre-copy --bandwidth 1M --no-wait";
+    let slowly = "vm migrate busy --mode pre-copy --bandwidth 128K --no-wait";
     cluster.run(0, slowly);
     cluster.create_target(&cluster.lab.dir().join("backups"));
     cluster.create_with("idle", "heartbeat", "--no-start");

@@ -11,7 +11,7 @@ fn a_daemon_that_cannot_see_its_guests_does_not_start_them_a_second_time() {
     if !is_possible() {
         return;
     }
-    let mut cluster = Cluster::with_short_leases(1);
+    let mut cluster = Cluster::of(1);
     cluster.create(0, "web", "never");
     cluster.until_running(0, "web");
     let first = cluster.process_ids(0);

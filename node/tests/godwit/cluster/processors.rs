@@ -36,6 +36,7 @@ impl Cluster {
 fn a_node_without_kvm_says_so_and_so_do_its_guests() {
     let mut cluster = Cluster::of(1);
     cluster.restart_with(0, "--processor software");
+    cluster.until_ready(0);
     cluster.until("the cluster knows", |cluster| {
         cluster.node(0, 0)["processor"] == "software"
     });

@@ -69,9 +69,10 @@ fn a_client_on_no_node_steers_the_cluster_over_tls() {
     serve_api(&mut cluster, 0, &format!("127.0.0.1:{port}"));
     let api = format!("https://127.0.0.1:{port}");
     let eve = client(&data, "eve");
-    cluster.until("the node is asked from elsewhere", |_| {
-        ask(&api, &eve, "node cordon a").code == 0
+    cluster.until("the API is served", |_| {
+        ask(&api, &eve, "node list").code == 0
     });
+    ask(&api, &eve, "node cordon a").assert_success();
     let status = ask(&api, &eve, "cluster status");
     let status: Value = serde_json::from_str(&status.stdout).unwrap();
     assert_eq!(status["node"]["name"], NAMES[0]);

@@ -26,7 +26,7 @@ impl Cluster {
 
 #[test]
 fn usage_of_all_guests_is_told_at_each_node_and_a_node_that_hangs_keeps_nobody_waiting() {
-    let cluster = Cluster::with_short_leases(3);
+    let cluster = Cluster::of(3);
     for name in NAMES[..3].iter() {
         let there = format!("--node {name}");
         cluster.create_with(&format!("on-{name}"), "heartbeat=200", &there);
@@ -46,10 +46,10 @@ fn usage_of_all_guests_is_told_at_each_node_and_a_node_that_hangs_keeps_nobody_w
 fn a_migration_is_measured_from_its_first_round_and_told_at_a_node_that_takes_no_part() {
     let cluster = Cluster::of(3);
     // Its memory does not get smaller on the wire.
-    let writes = "heartbeat=500 check=16M,rate:200";
+    let writes = "heartbeat=500 check=8M,rate:100";
     cluster.create_with("web", writes, "--node a");
     cluster.until_filled("web");
-    let slowly = "--bandwidth 4M --compression off --no-wait";
+    let slowly = "--bandwidth 2M --compression off --no-wait";
     cluster.run(0, &format!("vm migrate web --target b {slowly}"));
     let list = cluster.run(2, "migration list");
     let name = list["items"][0]["name"].as_str().unwrap().to_owned();
@@ -57,7 +57,8 @@ fn a_migration_is_measured_from_its_first_round_and_told_at_a_node_that_takes_no
     let told = format!("{readings:#?}");
     let times = readings.iter().map(|line| line["at_ms"].as_f64().unwrap());
     let times: Vec<f64> = times.collect();
-    assert!(times.is_sorted() && times[0] < 1000.0, "{told}");
+    assert!(times.is_sorted(), "{told}");
+    assert!(readings[0]["round"].as_u64().unwrap() <= 1, "{told}");
     let is_measured = |line: &&Value| {
         let has = |field: &str| line[field].as_f64().is_some_and(|value| value > 0.0);
         let fields = ["link_rate", "dirty_rate", "predicted_downtime_ms", "eta_ms"];
@@ -73,7 +74,7 @@ fn a_migration_is_measured_from_its_first_round_and_told_at_a_node_that_takes_no
     });
     let receipt = cluster.run(2, &format!("migration receipt {name}"));
     assert_eq!(shown["blackout_ms"], receipt["blackout"]["total_ms"]);
-    assert!(shown["sent_bytes"].as_u64() > Some(16 << 20), "{shown:#}");
+    assert!(shown["sent_bytes"].as_u64() > Some(8 << 20), "{shown:#}");
     let guest = cluster.vm(2, "web");
     let reasons = guest["placed"]["reasons"][0].as_str().unwrap();
     assert!(reasons.contains("from node a"), "{guest:#}");

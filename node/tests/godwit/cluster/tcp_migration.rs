@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::{CHECKS_MEMORY, Cluster};
+use super::Cluster;
 
 /// Migrates the VM with these options, checks the transport that it requests, and returns the warnings of its report.
 fn migrate(cluster: &Cluster, to: &str, options: &str, transport: &str) -> String {
@@ -21,8 +21,9 @@ fn jailed_vms_migrate_over_tcp_only_where_the_daemon_allows_it() {
     let mut cluster = Cluster::of(3);
     for node in [1, 2] {
         cluster.restart_with(node, "--allow-tcp-migration");
+        cluster.until_ready(node);
     }
-    cluster.create_with("web", CHECKS_MEMORY, "--node a");
+    cluster.create_with("web", "heartbeat=500 check=1M,rate:200", "--node a");
 
     let warnings = migrate(&cluster, "b", "--transport tcp", "tcp");
     assert!(warnings.contains("TCP: cannot connect"), "{warnings}");

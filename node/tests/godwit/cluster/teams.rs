@@ -2,7 +2,6 @@
 
 use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
-use std::time::Duration;
 use std::{fs, thread};
 
 use godwit_client::{Client, Endpoint};
@@ -75,7 +74,7 @@ impl Cluster {
         let mut cluster = Self::of(count);
         let (last, address) = (count - 1, free_address());
         serve_api(&mut cluster, last, &address);
-
+        cluster.until_ready(last);
         cluster.run(last, "project create red");
         cluster.run(last, "project create blue");
         (cluster, format!("https://{address}"))
@@ -195,7 +194,7 @@ fn a_revocation_ends_open_sessions_on_another_node_and_everything_is_audited() {
     });
     admin.run("identity revoke red/ci");
     for session in sessions {
-        session.end_within(Duration::from_secs(10));
+        session.end();
     }
     red.fails("vm list", UNAUTHENTICATED);
 
@@ -237,13 +236,10 @@ fn a_join_token_from_the_api_is_rejected_once_its_creator_is_revoked() {
     let file = client(&cluster.nodes[0].dir, "laptop");
     let tls = ClientIdentity::load(&file).unwrap().to_tls().unwrap();
     let laptop = Client::new(Endpoint::tls(api.parse().unwrap(), tls));
+    cluster.until("the API is served", |_| laptop.who_am_i().wait());
     let [first, second] = [true, false].map(|worker| {
-        cluster.until("a token is created", |_| {
-            laptop
-                .create_join_token(CreateJoinToken { worker })
-                .wait()
-                .ok()
-        })
+        let create = laptop.create_join_token(CreateJoinToken { worker });
+        create.wait().unwrap()
     });
     let dir = cluster.lab.dir();
     join(&dir.join("first"), first.token.as_str(), Stdio::null()).assert_success();

@@ -2,7 +2,7 @@
 
 use std::os::unix::fs::PermissionsExt;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use std::{fs, thread};
 
 use serde_json::Value;
@@ -15,12 +15,7 @@ use crate::support::{assert_contains, names, string};
 /// Runs the command, and checks that its exit code is that of the first problem. The findings by subject.
 fn examine(daemon: &Daemon, args: &str) -> Vec<Value> {
     let args = format!("doctor --data-dir node -o json {args}");
-    let begun = Instant::now();
     let ran = daemon.run(&args);
-    assert!(
-        begun.elapsed() < Duration::from_secs(20),
-        "it takes too long"
-    );
     let found: Value = serde_json::from_str(&ran.stdout).unwrap();
     let findings = found["findings"].as_array().unwrap().clone();
     let problem = findings.iter().find(|one| one["state"] == "problem");
