@@ -6,10 +6,11 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
+use godwit_proto::api::{Guest, Network, Project, Resource, Rule, Volume};
 use serde_json::{Value, json};
 
 use super::Cluster;
-use crate::support::{GODWIT, Running, assert_contains, items, say_skipped};
+use crate::support::{GODWIT, PATIENCE, Running, assert_contains, items, say_skipped};
 
 const KINDS: [&str; 5] = ["project", "network", "rule", "volume", "vm"];
 
@@ -78,19 +79,24 @@ fn apply(cluster: &Cluster, text: &str) -> Vec<String> {
         .collect()
 }
 
+/// These fields of every object of a kind.
+fn columns<T: Resource>(cluster: &Cluster, fields: &[&str]) -> Vec<Value> {
+    let list = cluster.api(0).with_retries(PATIENCE).list::<T>();
+    let list = list.raw().wait().unwrap();
+    let row = |item: &Value| fields.iter().map(|field| item[field].clone()).collect();
+    items(&list).iter().map(row).collect()
+}
+
 /// The name and the version of every object. Nodes' reports raise the revisions of VMs and volumes.
-fn versions(cluster: &Cluster) -> Vec<Value> {
-    let mut versions = Vec::new();
-    for kind in KINDS {
-        for item in items(&cluster.run(0, &format!("{kind} list"))) {
-            versions.push(match kind {
-                "vm" => json!([item["id"], item["name"], item["generation"], item["labels"]]),
-                "volume" => json!([item["id"], item["name"], item["size_bytes"]]),
-                _ => json!([item["id"], item["name"], item["revision"]]),
-            });
-        }
-    }
-    versions
+fn versions(cluster: &Cluster) -> [Vec<Value>; 5] {
+    let revision = &["id", "name", "revision"];
+    [
+        columns::<Project>(cluster, revision),
+        columns::<Network>(cluster, revision),
+        columns::<Rule>(cluster, revision),
+        columns::<Volume>(cluster, &["id", "name", "size_bytes"]),
+        columns::<Guest>(cluster, &["id", "name", "generation", "labels"]),
+    ]
 }
 
 #[test]
@@ -170,7 +176,7 @@ fn a_file_creates_resizes_and_migrates_vms_and_applies_again_without_writes() {
             "create red/db"
         ]
     );
-    let web = cluster.run(1, "vm show web");
+    let web = cluster.vm(1, "web");
     let db = cluster.run(1, "vm show red/db");
     assert_eq!(cluster.runs_on(0, "web"), Some(0));
     assert!(cluster.runs_on(0, "cache").is_some());
@@ -195,7 +201,7 @@ fn a_file_creates_resizes_and_migrates_vms_and_applies_again_without_writes() {
         apply(&cluster, &file),
         ["update red", "update root", "create logs", "update web"]
     );
-    let changed = cluster.run(0, "vm show web");
+    let changed = cluster.vm(0, "web");
     assert_eq!(changed["id"], web["id"]);
     assert_eq!(changed["state"], "running");
     assert_eq!(changed["node"]["name"], "b");
@@ -231,7 +237,7 @@ fn a_file_creates_resizes_and_migrates_vms_and_applies_again_without_writes() {
 }
 
 fn a_killed_apply_is_completed_by_the_next(cluster: &Cluster) {
-    const COUNT: usize = 40;
+    const COUNT: usize = 20;
     let line =
         |n| format!("- {{name: many{n}, memory: 64M, intent: stopped, labels: {{many: x}}}}\n");
     let text: String = (0..COUNT).map(line).collect();

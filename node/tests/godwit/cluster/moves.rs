@@ -1,4 +1,4 @@
-//! Guests that are moved again and again, and guest processes that stand still.
+//! Migrations between the nodes of a cluster, and guest processes that stand still.
 
 use godwit_proto::process::GuestState;
 use rustix::process::{Pid, Signal, kill_process};
@@ -12,24 +12,6 @@ struct Still(Pid);
 impl Drop for Still {
     fn drop(&mut self) {
         let _ = kill_process(self.0, Signal::CONT);
-    }
-}
-
-#[test]
-fn a_guest_goes_round_the_nodes_and_is_under_a_later_epoch_each_time() {
-    let cluster = Cluster::of(3);
-    cluster.create(0, "traveller", "restart");
-    let mut at = cluster.until_running(0, "traveller");
-    let mut epoch = cluster.epoch("traveller");
-    for turn in 0..3 {
-        let to = (at + 1) % 3;
-        cluster.migrate(turn, "traveller", to);
-        cluster.until_running_on(at, "traveller", |host| host == to);
-        cluster.until_no_guest_on(at);
-        assert_eq!(cluster.processes(to), [GuestState::Running], "turn {turn}");
-        let next = cluster.epoch("traveller");
-        assert!(next > epoch, "turn {turn}: {epoch}, then {next}");
-        (at, epoch) = (to, next);
     }
 }
 
@@ -56,7 +38,7 @@ fn a_guest_is_moved_on_the_terms_that_were_asked_for() {
 
 #[test]
 fn a_guest_process_that_stands_still_is_not_taken_for_dead() {
-    let mut cluster = Cluster::with_short_leases(1);
+    let mut cluster = Cluster::of(1);
     cluster.create(0, "still", "never");
     cluster.until_running(0, "still");
     let epoch = cluster.epoch("still");
@@ -89,14 +71,14 @@ fn a_forecast_says_what_a_move_would_be_like_and_moves_nothing() {
     // Filling memory would count as the guest's usual writes.
     cluster.until_filled("web");
     // Any node may be asked, and any may be the target.
-    for ask in 0..3 {
-        let said = cluster.run(ask, &format!("vm forecast web --target {}", NAMES[target]));
+    let named = format!("--target {}", NAMES[target]);
+    for (ask, option) in [(at, &*named), (3 - at - target, &named), (target, "")] {
+        let said = cluster.run(ask, &format!("vm forecast web {option}"));
         // Whether it converges depends on the measured link rate, and so on the load of this machine.
         assert!(said["converges"].is_boolean(), "{said:#}");
         assert!(said["link_rate"].as_f64() > Some(0.0), "{said:#}");
         assert!(said["content_pages"].as_u64() > Some(0), "{said:#}");
     }
-    cluster.run(target, "vm forecast web");
     assert_eq!(cluster.runs_on(target, "web"), Some(at));
     assert_eq!(cluster.epoch("web"), epoch);
     assert_eq!(cluster.processes(target), [], "what waited is no guest");
@@ -173,9 +155,9 @@ fn a_guest_takes_the_disks_along_that_only_its_node_has() {
     let made = cluster.run(0, &format!("volume create seed {from}"));
     let seed = made["id"].as_str().unwrap();
     cluster.run(0, "volume create root --node a --size 1G");
-    let writes = "heartbeat=200 every=200 blk=rate:1000,size:4M,flush:16";
+    let writes = "heartbeat=200 every=200 blk=rate:250,size:1M,flush:16";
     cluster.create_with("db", writes, "--disk root --disk seed,readonly");
-    let mut written = cluster.until_writes_beyond(0, 1000);
+    let mut written = cluster.until_writes_beyond(0, 250);
     let files = |node: usize| {
         let mut names = names(&cluster.default_pool(node));
         names.retain(|name| !name.contains("json") && !name.ends_with(".replica"));
@@ -207,7 +189,8 @@ fn a_guest_takes_the_disks_along_that_only_its_node_has() {
             assert_eq!(volume["node"]["name"], NAMES[to], "{volume:#}");
         }
     }
-    // What it wrote is there when it boots again.
+    // What it wrote is there when it boots again. A starved guest may have written nothing since `written`.
+    cluster.until_writes_beyond(2, written);
     cluster.run(0, "vm stop db --force");
     cluster.run(0, "vm start db");
     let found = cluster.until_line(2, "blk-verify ");

@@ -8,10 +8,11 @@ use std::time::Duration;
 use godwit_guest::guest_process::spawn::GuestProcess;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::guest::{GuestSpec, NetSpec};
-use godwit_testkit::stays_true;
+use godwit_proto::process::GuestState;
+use godwit_testkit::{observed, stays_true, until};
 
 use super::sites::Site;
-use super::{Cluster, NAMES, SLOW_TICK};
+use super::{Cluster, HEARTBEAT, NAMES, SLOW_TICK};
 use crate::reach::{
     in_own_namespaces, in_own_namespaces_with_bridge, make_bridge, port_of, reach_by, shell,
 };
@@ -56,7 +57,7 @@ fn a_nat_network_is_made_by_the_nodes_and_goes_with_its_last_use() {
     until_all_have(&cluster, "default");
     // The guest's address has the number of its card, and this guest has to be told.
     let card = "default,mac=52:54:67:77:00:02";
-    let create = "vm create web --memory 256M --cmdline 'net=ip:10.86.0.2/16 heartbeat=200'";
+    let create = "vm create web --memory 64M --cmdline 'net=ip:10.86.0.2/16 heartbeat=200'";
     let published = "--net default,ip=10.86.0.2 --publish 7007:7/udp --publish 8080:80";
     let _service = std::net::TcpListener::bind("0.0.0.0:8080").unwrap();
     cluster.run(0, &format!("{create} {published}"));
@@ -122,7 +123,10 @@ fn a_nat_network_is_made_by_the_nodes_and_goes_with_its_last_use() {
     cluster.until("the bridge is gone", |_| {
         !shell("ip -o link").contains("godwit0")
     });
-    assert_eq!(shell("nft list tables").trim(), "");
+    until("the firewall's tables are gone", || {
+        let tables = shell("nft list tables");
+        observed(tables.trim().is_empty(), tables)
+    });
 }
 
 #[test]
@@ -188,6 +192,12 @@ pub(super) fn create_guest(cluster: &Cluster, name: &str, more: &str) {
     );
 }
 
+/// As [`create_guest`], for a guest `web` that only answers.
+fn create_quiet_guest(cluster: &Cluster) {
+    let cmdline = format!("net=ip:10.66.0.2/24 {HEARTBEAT}");
+    cluster.create_with("web", &cmdline, "--net lan --failover restart");
+}
+
 #[test]
 fn a_guest_is_reached_after_a_move_without_its_daemon_and_after_its_node_is_lost() {
     if !in_own_namespaces_with_bridge() {
@@ -195,7 +205,7 @@ fn a_guest_is_reached_after_a_move_without_its_daemon_and_after_its_node_is_lost
     }
     let mut cluster = Cluster::with_short_leases(3);
     create_lan(&cluster);
-    create_guest(&cluster, "web", "");
+    create_quiet_guest(&cluster);
     let first = cluster.until_running(0, "web");
     let guest = cluster.vm(0, "web");
     let mac = guest["networks"][0]["mac"].as_str().unwrap().to_owned();
@@ -235,26 +245,31 @@ fn a_guest_is_reached_after_a_move_without_its_daemon_and_after_its_node_is_lost
 }
 
 #[test]
-fn a_guest_that_moved_to_another_host_is_known_there_to_the_network_between() {
+fn a_guest_goes_round_the_hosts_under_later_epochs_and_the_network_between_follows_it() {
     if !in_own_namespaces_with_bridge() {
         return;
     }
     let cluster = Cluster::at(Site::apart(3));
     create_lan(&cluster);
-    create_guest(&cluster, "web", "");
+    create_quiet_guest(&cluster);
     let mut at = cluster.until_running(0, "web");
     let guest = cluster.vm(0, "web");
     let mac = guest["networks"][0]["mac"].as_str().unwrap();
     reach("where it was started");
     for turn in 0..3 {
         assert_eq!(port_of(mac), Some(format!("wire{at}")));
+        let (from, epoch) = (at, cluster.epoch("web"));
         at = (at + 1) % 3;
-        cluster.migrate(0, "web", at);
+        cluster.migrate(turn, "web", at);
         // Nobody asks the guest anything.
         cluster.until("the bridge between them has learned", |_| {
             port_of(mac) == Some(format!("wire{at}"))
         });
         reach(&format!("after move {turn}"));
+        cluster.until_running_on(from, "web", |node| node == at);
+        cluster.until_no_guest_on(from);
+        assert_eq!(cluster.processes(at), [GuestState::Running], "turn {turn}");
+        assert!(cluster.epoch("web") > epoch, "turn {turn}");
     }
 }
 
