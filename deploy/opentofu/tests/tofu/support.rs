@@ -4,7 +4,6 @@ use std::fs;
 use std::net::UdpSocket;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use tempfile::TempDir;
@@ -142,7 +141,10 @@ impl Site {
 
     pub(crate) fn try_tofu(&self, line: &str) -> (Option<i32>, String) {
         let mut command = self.command(Path::new("tofu"), line);
+        // Collecting garbage is a large part of so short a run.
         command
+            .env("GOGC", "off")
+            .env("GOMEMLIMIT", "256MiB")
             .env("TF_CLI_CONFIG_FILE", "tofurc")
             .env("TF_CLI_ARGS", "-no-color");
         let output = command.output().expect("tofu runs");
@@ -175,15 +177,12 @@ impl Site {
         }
     }
 
+    #[track_caller]
     pub(crate) fn until(&self, line: &str, is_met: impl Fn(&Value) -> bool) {
-        let deadline = Instant::now() + Duration::from_secs(60);
-        loop {
-            match self.try_godwit(line) {
-                Ok(value) if is_met(&value) => return,
-                other => assert!(Instant::now() < deadline, "godwit {line}: {other:?}"),
-            }
-            std::thread::sleep(Duration::from_millis(100));
-        }
+        godwit_testkit::until(&format!("`godwit {line}` shows what is expected"), || {
+            let value = self.try_godwit(line)?;
+            godwit_testkit::observed(is_met(&value), value)
+        });
     }
 
     /// Without the user's variables and contexts, which could name a real cluster.
