@@ -1,13 +1,17 @@
 //! Backups of VMs, with restic and SeaweedFS as counterparts.
 
-use std::fs;
+use std::io::{self, Read, Write};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::Command;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::{fs, thread};
 
 use godwit_lab::S3Server;
-use godwit_proto::api::{BootBackup, Job, ProblemKind};
-use godwit_testkit::skipped;
+use godwit_proto::api::{BootBackup, Guest, ProblemKind, Volume};
+use godwit_testkit::{skipped, until};
 use serde_json::Value;
 
 use super::Cluster;
@@ -52,6 +56,41 @@ impl Cluster {
         self.run(0, "vm delete restored --volumes");
         content
     }
+}
+
+/// Forwards connections to `server`. Requests hang while `budget`, from which their bytes are subtracted, is not positive.
+fn proxy(server: SocketAddr, budget: Arc<AtomicI64>) -> SocketAddr {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap();
+    let forward = move |client: TcpStream| {
+        let server = TcpStream::connect(server)?;
+        for stream in [&client, &server] {
+            stream.set_nodelay(true)?;
+        }
+        thread::scope(|scope| {
+            scope.spawn(|| {
+                let _ = io::copy(&mut &server, &mut &client);
+                let _ = client.shutdown(Shutdown::Both);
+            });
+            let mut buffer = vec![0; 256 << 10];
+            loop {
+                until("uploads continue", || budget.load(Ordering::SeqCst) > 0);
+                match (&client).read(&mut buffer) {
+                    Ok(length @ 1..) if (&server).write_all(&buffer[..length]).is_ok() => {
+                        budget.fetch_sub(length.try_into().unwrap(), Ordering::SeqCst);
+                    }
+                    _ => return server.shutdown(Shutdown::Write),
+                }
+            }
+        })
+    };
+    thread::spawn(move || {
+        for client in listener.incoming().flatten() {
+            let forward = forward.clone();
+            thread::spawn(move || forward(client));
+        }
+    });
+    address
 }
 
 /// `None` if restic is not installed.
@@ -130,7 +169,8 @@ fn backups_stay_incremental_across_restarts_and_migrations_and_outlive_their_clu
     );
     cluster.create_target(target.path());
     cluster.fails(0, "backup restore g --at 2001-01-05", "the oldest is");
-    cluster.run(0, "backup verify g --boot --expect blk-verify");
+    // The guest repeats this report. Its first lines may precede the attachment of the console.
+    cluster.run(0, "backup verify g --boot --expect 'blk writes='");
     cluster.fails(
         0,
         "backup verify g --boot --boot-timeout 1",
@@ -280,9 +320,10 @@ fn the_vm_of_a_boot_test_is_deleted_after_a_cancel_and_after_its_daemon_was_kill
         backup: cluster.new_backup(),
         ..BootBackup::default()
     };
-    let count = |cluster: &Cluster, kind: &str| {
-        let list = cluster.ask(0, &format!("{kind} list")).document;
-        list["items"].as_array().map(Vec::len)
+    let counts = |cluster: &Cluster| {
+        let vms = cluster.api(0).list::<Guest>().wait().ok()?.items;
+        let volumes = cluster.api(0).list::<Volume>().wait().ok()?.items;
+        Some((vms.len(), volumes.len()))
     };
     for is_killed in [false, true] {
         cluster
@@ -291,15 +332,14 @@ fn the_vm_of_a_boot_test_is_deleted_after_a_cancel_and_after_its_daemon_was_kill
             .wait()
             .unwrap();
         cluster.await_flush(0);
-        assert_eq!(count(&cluster, "vm"), Some(2));
+        assert_eq!(counts(&cluster), Some((2, 2)));
         if is_killed {
             cluster.restart(0);
         } else {
             cluster.run(0, "job cancel boot-test-g");
         }
         cluster.until("only the original is left", |cluster| {
-            ["vm", "volume"].map(|kind| count(cluster, kind)) == [Some(1); 2]
-                && cluster.process_ids(0).is_empty()
+            counts(cluster) == Some((1, 1)) && cluster.process_ids(0).is_empty()
         });
         assert_eq!(cluster.run(0, "job show boot-test-g")["state"], "failed");
     }
@@ -316,13 +356,16 @@ fn a_vm_keeps_writing_while_its_s3_target_hangs_and_the_backup_shows_one_moment(
     }
     let cluster = Cluster::of(1);
     let server = S3Server::start(&cluster.lab.dir().join("s3")).unwrap();
+    // It runs out within the first pack of the backup.
+    let budget = Arc::new(AtomicI64::new(4 << 20));
+    let endpoint = proxy(server.address(), budget.clone());
     let location = format!("s3://{}/a b/vms", S3Server::BUCKET);
     let with_secret = |line: &str, secret: &str| {
         let mut command = cluster.command(0, line);
         command.envs(S3Server::CREDENTIALS);
         ran(command.env("AWS_SECRET_ACCESS_KEY", secret))
     };
-    let (endpoint, password) = (server.address(), cluster.repository(Path::new("")));
+    let password = cluster.repository(Path::new(""));
     let create = format!(
         "backup target create offsite '{location}' --endpoint http://{endpoint} {password}"
     );
@@ -343,20 +386,13 @@ fn a_vm_keeps_writing_while_its_s3_target_hangs_and_the_backup_shows_one_moment(
     cluster.create_with("g", &writes, "--disk data --disk v");
     let before = cluster.await_flush(0);
     cluster.run(0, "backup create g --detach");
-    let job = cluster.api(0).show::<Job>("backup-g");
-    let is_copying = |job: Job| {
-        job.progress
-            .is_some_and(|progress| progress.step.starts_with("backing up"))
-    };
-    while !is_copying(job.wait().unwrap()) {
-        assert_ne!(cluster.run(0, "job show backup-g")["state"], "failed");
-    }
-    server.set_frozen(true);
+    until("the target hangs", || budget.load(Ordering::SeqCst) <= 0);
     cluster.await_flush(0);
     let during = cluster.await_flush(0);
     assert_eq!(cluster.run(0, "job show backup-g")["state"], "running");
-    server.set_frozen(false);
+    budget.store(i64::MAX, Ordering::SeqCst);
     cluster.run(0, "job wait backup-g");
+    cluster.run(0, "vm stop g --force");
     cluster.run(0, "backup restore g --name old");
     let moment = cluster.moment_of("old-disk1");
     assert!(
@@ -429,9 +465,9 @@ fn a_schedule_runs_once_per_time_across_a_leader_change_and_applies_its_retentio
     );
     let leader = cluster.leader(0);
     for time in [first, end] {
-        std::thread::sleep(jiff::Timestamp::now().duration_until(time).unsigned_abs());
+        thread::sleep(jiff::Timestamp::now().duration_until(time).unsigned_abs());
         cluster.kill(leader);
-        std::thread::sleep(std::time::Duration::from_secs(4));
+        thread::sleep(std::time::Duration::from_secs(4));
         cluster.start(leader);
     }
     let jobs = cluster.run(0, "job list");

@@ -10,7 +10,8 @@ use godwit_proto::replica_file::SAVED_BLOCKS_INFIX;
 use rustix::fs::{FlockOperation, fcntl_lock};
 
 use super::{Cluster, HEARTBEAT};
-use crate::support::{assert_contains_all, field};
+use crate::moving::Hold;
+use crate::support::{assert_contains, assert_contains_all, field};
 
 pub(super) const WRITES: &str = "heartbeat=1000 tick=20000 every=200 blk=rate:50,size:1M,flush:1";
 /// A migration that switches after its first round.
@@ -68,14 +69,6 @@ impl Cluster {
         Some(client.standing().ok()?.departure?.stage)
     }
 
-    /// The test must act while the volume's 4 MiB are copied at `bandwidth`.
-    fn begin_slow_migration(&self, bandwidth: &str) {
-        self.run(0, &format!("{MIGRATE} --bandwidth {bandwidth}"));
-        self.until("the source copies", |cluster| {
-            matches!(cluster.source_stage()?, Leaving::Copying).then_some(())
-        });
-    }
-
     /// Waits until `g` has booted again on a node. Returns the last write that it found on its disk.
     pub(super) fn found_after_boot(&self, node: usize) -> u64 {
         self.until("the VM boots again", |cluster| {
@@ -104,13 +97,21 @@ impl Cluster {
 
 #[test]
 fn a_vm_that_never_ran_at_the_target_continues_and_can_migrate_later() {
-    let cluster = Cluster::of(2);
+    let cluster = Cluster::with_chaos(2);
     let (volume, _) = cluster.import_volume();
-    cluster.run_with_volume("heartbeat=1000 every=200 check=4M,rate:1 blk=rate:50,size:1M,flush:1");
+    cluster.run_with_volume(WRITES);
     let process = cluster.process_ids(0);
-    cluster.begin_slow_migration("1M");
-    let copy = File::open(cluster.default_pool(1).join(&volume)).unwrap();
-    fcntl_lock(&copy, FlockOperation::NonBlockingLockShared).unwrap();
+    let hold = Hold::before_handover(&cluster.sockets(0)[0]);
+    cluster.run(0, MIGRATE);
+    cluster.until("the source copies", |cluster| {
+        matches!(cluster.source_stage()?, Leaving::Copying).then_some(())
+    });
+    let _locked = cluster.until("the target's copy is locked", |cluster| {
+        let copy = File::open(cluster.default_pool(1).join(&volume))?;
+        fcntl_lock(&copy, FlockOperation::NonBlockingLockShared)?;
+        std::io::Result::Ok(copy)
+    });
+    drop(hold);
     let migration = cluster.api(0).show::<Migration>("g-2").raw();
     cluster.until("the migration is aborted", |_| {
         migration
@@ -151,15 +152,14 @@ fn a_leftover_copy_is_reported_and_kept_and_does_not_block_a_migration() {
     cluster.run_with_volume(HEARTBEAT);
     fs::write(cluster.default_pool(1).join(&volume), "left over").unwrap();
     cluster.run(0, "vm migrate g --to b");
-    let aside = cluster.until("doctor reports the file", |cluster| {
+    let aside = cluster.until("the node reports the file", |cluster| {
         let mut copies = cluster.copies(1, &volume).into_iter();
         let aside = copies.find(|name| name.contains(".stale."))?;
-        let data_dir = cluster.nodes[1].dir.to_str()?;
-        let findings = cluster
-            .ask(1, &format!("doctor --data-dir {data_dir}"))
-            .document;
-        findings.to_string().contains(&aside).then_some(aside)
+        let usage = cluster.api(1).usage().raw().wait().ok()?;
+        usage.to_string().contains(&aside).then_some(aside)
     });
+    let doctor = format!("doctor --data-dir {}", cluster.nodes[1].dir.display());
+    assert_contains(&cluster.ask(1, &doctor).document.to_string(), &aside);
     assert_eq!(
         fs::read(cluster.default_pool(1).join(aside)).unwrap(),
         b"left over"
