@@ -83,7 +83,7 @@ fn rbd_clones_outlive_their_parents_and_leave_nothing_behind() {
     if !has_ceph() {
         return;
     }
-    claim(Load::BUSY);
+    claim(Load::IDLE_VM);
     let dir = tempfile::tempdir().unwrap();
     let ceph = Ceph::start(dir.path()).unwrap();
     let client = client_of(&ceph, dir.path());
@@ -154,7 +154,7 @@ fn an_rbd_image_has_one_writer_and_no_unsafe_options() {
     if !has_ceph() {
         return;
     }
-    claim(Load::BUSY);
+    claim(Load::IDLE_VM);
     let dir = tempfile::tempdir().unwrap();
     let ceph = Ceph::start(dir.path()).unwrap();
     let client = client_of(&ceph, dir.path());

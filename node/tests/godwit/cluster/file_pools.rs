@@ -43,6 +43,7 @@ fn a_pool_file_is_mounted_once_stays_allocated_grows_and_is_deleted() {
     assert_eq!(mounted.dev(), disk.metadata().unwrap().dev());
     drop(disk);
 
+    cluster.until_ready(0);
     cluster.reached_by("fast", 1);
     cluster.run(0, "pool set fast --size 640M");
     cluster.until("the pool has grown", |_| {

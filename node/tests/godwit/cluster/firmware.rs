@@ -87,7 +87,7 @@ fn an_installer_runs_from_its_cd_moves_and_leaves_the_installed_disk() {
     cluster.until_line(1 - at, "firmware runs");
     cluster.run(0, "vm stop web --force");
     cluster.run(0, "vm delete web --volumes");
-    let left = cluster.run(0, "volume list");
-    assert_eq!(left["items"].as_array().unwrap().len(), 1);
-    assert_eq!(left["items"][0]["name"], "web-uefi");
+    cluster.until("only the other volume is left", |cluster| {
+        cluster.names("volume") == ["web-uefi"]
+    });
 }

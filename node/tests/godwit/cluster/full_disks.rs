@@ -11,7 +11,7 @@ use godwit_proto::process::GuestState;
 use godwit_testkit::stays_true;
 use rustix::fs::{FallocateFlags, fallocate};
 
-use super::{Cluster, NAMES};
+use super::{Cluster, HEARTBEAT, NAMES};
 use crate::reach::{in_own_namespaces, shell};
 use crate::support::PATIENCE;
 
@@ -27,6 +27,7 @@ impl Cluster {
              cp -a {dir}.before/. {dir}/"
         ));
         self.start(index);
+        self.until_ready(index);
     }
 
     fn fault(&self, index: usize) -> Option<String> {
@@ -64,10 +65,8 @@ fn a_node_whose_disk_is_full_keeps_its_guests_and_goes_on_when_there_is_room() {
         return;
     }
     let mut cluster = Cluster::with_short_leases(3);
-    cluster.create(0, "ha", "restart");
-    let home = cluster.until_running(0, "ha");
-    let (ask, other) = ((home + 1) % 3, NAMES[(home + 2) % 3]);
-    cluster.run(ask, "vm stop ha --force");
+    cluster.create_with("ha", HEARTBEAT, "--failover restart --no-start");
+    let (home, ask, other) = (0, 1, NAMES[2]);
     cluster.move_to_small_disk(home);
     cluster.run(ask, &format!("node cordon {}", NAMES[ask]));
     cluster.run(ask, &format!("node cordon {other}"));

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::io::{Read, Write};
+use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 
 use ring::digest::SHA256;
@@ -89,7 +90,9 @@ fn an_import_that_breaks_off_leaves_nothing_and_another_one_is_refused_meanwhile
         !cluster.images_on(0).is_empty()
     });
     cluster.refuses(0, &import, 75, "already");
-    drop(client);
+    // The file is deleted before the request ends, and only then can the next import begin.
+    client.shutdown(Shutdown::Write).unwrap();
+    let _ = client.read_to_end(&mut Vec::new());
     cluster.until("it is gone", |cluster| cluster.images_on(0).is_empty());
     cluster.run(0, &import);
 

@@ -86,6 +86,7 @@ fn vms_are_imported_with_their_disks_and_the_source_is_unchanged() {
     let mut cluster = Cluster::of(1);
     let address = free_address();
     serve_api(&mut cluster, 0, &address);
+    cluster.until_ready(0);
     let source = cluster.lab.dir().join("source");
     let disk = write_sources(&source);
     let before = contents(&source);
@@ -114,7 +115,8 @@ fn vms_are_imported_with_their_disks_and_the_source_is_unchanged() {
     base.unlock().unwrap();
     let broken = import("broken.ovf --net lan --accept-losses");
     cluster.fails(0, &broken, "cannot copy vmdisk2");
-    assert_eq!((count("vm"), count("volume")), (0, 0));
+    assert_eq!(count("vm"), 0);
+    cluster.until("the copied disk is erased", |_| count("volume") == 0);
 
     let web = cluster.run(0, &import("web.xml --net br0=lan"));
     assert_eq!(web["state"], "stopped");

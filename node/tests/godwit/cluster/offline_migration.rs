@@ -108,6 +108,7 @@ fn a_stopped_vm_migrates_with_its_disks_after_interruptions_and_in_a_drain() {
     for node in [1, 0] {
         cluster.restart(node);
     }
+    (0..2).for_each(|node| cluster.until_ready(node));
     cluster.run(1, &format!("migration cancel {id}"));
     assert_eq!(failure_code(&cluster, &id), 43);
     vm.assert_only_on(&cluster, 0);
@@ -131,7 +132,8 @@ fn a_stopped_vm_stays_while_its_target_is_full_or_its_file_is_missing() {
     let pool = SmallPool::mount(&cluster, 1, 32);
     let vm = StoppedVm::create(&cluster);
 
-    let (file, away) = (&vm.files(&cluster, 0)[0], cluster.lab.dir().join("away"));
+    let file = &cluster.default_pool(0).join(&vm.ids[0]);
+    let away = cluster.lab.dir().join("away");
     fs::rename(file, &away).unwrap();
     cluster.refuses(0, "vm migrate db", 13, "is missing");
     fs::rename(away, file).unwrap();

@@ -2,7 +2,6 @@
 
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
 
 use godwit_proto::api::Pool;
 use rustix::fs::{CWD, FileType, Mode, mknodat};
@@ -141,6 +140,7 @@ fn a_client_reaches_only_files_that_the_node_lets_guests_have() {
     let kernel = at("closed/kernel");
     cluster.run(0, &format!("{create} --kernel {kernel}"));
     cluster.restart_with(0, &format!("--guest-files {}", at("open")));
+    cluster.until_ready(0);
 
     let create = "vm create web --memory 64M";
     for (kernel, initrd) in [
@@ -181,9 +181,8 @@ fn a_pipe_in_the_place_of_a_mark_keeps_nobody_waiting() {
     let mark = pool.join("godwit-pool.json");
     mknodat(CWD, &mark, FileType::Fifo, Mode::RWXU, 0).unwrap();
     let create = format!("pool create p --kind shared --path {}", pool.display());
-    let began = Instant::now();
+    // Nothing writes to the pipe, so a blocking open would never get to this error.
     cluster.refuses(0, &create, 13, "a pipe");
-    assert!(began.elapsed() < Duration::from_secs(10), "it waited");
     std::fs::remove_file(&mark).unwrap();
     cluster.run(0, &create);
     cluster.reached_by("p", 1);

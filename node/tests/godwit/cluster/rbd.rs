@@ -10,7 +10,8 @@ use godwit_proto::codes::ErrorCode;
 use rustix::process::Signal;
 use serde_json::Value;
 
-use super::{CHECKS_MEMORY, Cluster};
+use super::sites::Site;
+use super::{CHECKS_MEMORY, Cluster, Leases};
 use crate::rbd::has_ceph;
 use crate::support::{assert_contains, assert_contains_all, field, string};
 
@@ -24,8 +25,9 @@ struct World {
 impl World {
     fn new(nodes: usize) -> Option<Self> {
         has_ceph().then(|| {
-            let cluster = Cluster::with_short_leases(nodes);
+            let mut cluster = Cluster::unformed(Leases::Default, Site::several(nodes));
             let ceph = Ceph::start(&cluster.lab.dir().join("ceph")).unwrap();
+            cluster.lab.form().unwrap();
             Self { ceph, cluster }
         })
     }
@@ -173,6 +175,7 @@ fn a_vm_on_rbd_migrates_and_fails_over_with_its_flushed_writes() {
     assert_contains(&blocked, locks[0]["address"].as_str().unwrap());
     world.signal(1, None, Signal::CONT);
     world.until_no_helpers(1);
+    world.cluster.until_ready(1);
     world
         .cluster
         .create_target(&world.cluster.lab.dir().join("backups"));
@@ -192,6 +195,7 @@ fn a_vm_on_rbd_migrates_and_fails_over_with_its_flushed_writes() {
     }
 
     world.cluster.restart(home);
+    world.cluster.until_ready(home);
     world.writes_on(&[0, 1, 2]);
 
     world.run("vm stop db --force");

@@ -114,6 +114,7 @@ fn a_replica_outlives_its_daemon_is_dropped_when_it_hangs_and_carries_migrations
     cluster.kill(1);
     cluster.await_flush(0);
     cluster.start(1);
+    cluster.until_ready(1);
 
     kill_process(server, Signal::STOP).unwrap();
     cluster.await_event("the replica on node b is out of sync");
@@ -200,6 +201,7 @@ fn replicas_that_are_deleted_replaced_or_corrupted_by_hand_are_rebuilt() {
     let file = open_for_writing(&files[1]);
     file.write_all_at(b"rot", 1 << 20).unwrap();
     cluster.start(1);
+    cluster.until_ready(1);
     let damaged = fs::read(&files[1]).unwrap();
     cluster.refuses(0, "volume scrub v", 13, "no majority");
     cluster.run(0, "volume discard-replica v --node b --yes");

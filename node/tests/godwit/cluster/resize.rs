@@ -71,8 +71,12 @@ fn replicas_grow_with_their_content_also_on_a_node_that_was_down() {
         let copies = cluster.copies(node, &volume);
         assert_eq!(copies.len(), 2, "a replica was replaced: {copies:?}");
     }
+}
 
-    // A resize that loses a race for the quota leaves a larger file, which a project must not get to use.
+/// A resize that loses a race for the quota leaves such a file.
+#[test]
+fn a_project_cannot_use_a_file_that_is_larger_than_its_volume() {
+    let cluster = Cluster::of(2);
     cluster.run(0, "project create red --disk 2M");
     let blank = cluster.run(0, "volume create red/data --size 1M --node a");
     cluster.run(0, "volume resize red/data --size 2M");

@@ -235,6 +235,7 @@ fn on_xfs_a_snapshot_of_a_busy_vm_shares_its_extents() {
         0,
         &format!("pool create xfs --kind local --path {}", pool.display()),
     );
+    cluster.reached_by("xfs", 1);
     cluster.run(0, "volume create v --size 32M --pool xfs");
     cluster.run_with_volume(FAST_WRITES);
     for name in ["one", "two", "three"] {

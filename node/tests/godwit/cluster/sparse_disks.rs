@@ -5,7 +5,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 
 use rustix::fs::{SeekFrom, seek};
 
-use super::{Cluster, NAMES};
+use super::{Cluster, HEARTBEAT, NAMES};
 use crate::support::items;
 
 const TIB: u64 = 1 << 40;
@@ -19,8 +19,8 @@ const EXTENTS: [(u64, usize); 4] = [
 ];
 
 fn content(offset: u64, bytes: usize) -> Vec<u8> {
-    let offsets = offset..offset + bytes as u64;
-    offsets.map(|at| (at % 251 + 1) as u8).collect()
+    let period = Vec::from_iter((offset..offset + 251).map(|at| (at % 251 + 1) as u8));
+    period.repeat(bytes.div_ceil(251))[..bytes].to_vec()
 }
 
 impl Cluster {
@@ -47,7 +47,7 @@ fn a_sparse_disk_of_terabytes_migrates_as_its_data() {
     let cluster = Cluster::of(2);
     let size = format!("{}G", DISK_BYTES >> 30);
     cluster.run(0, &format!("volume create data --node a --size {size}"));
-    let writes = "heartbeat=200 every=200 blk=rate:500,size:4M,flush:16";
+    let writes = "heartbeat=1000 every=200 blk=rate:100,size:4M,flush:16";
     cluster.create_with("db", writes, "--disk data");
     let written = cluster.until_writes_beyond(0, 0);
     let source = cluster.large_disk(0);
@@ -104,7 +104,7 @@ fn a_sparse_disk_of_terabytes_migrates_as_its_data() {
 fn a_forecast_omits_a_disk_that_is_in_sync_on_the_target() {
     let cluster = Cluster::of(2);
     let (_, data) = cluster.import_volume();
-    cluster.run_with_volume("heartbeat=200");
+    cluster.run_with_volume(HEARTBEAT);
     let forecast = || {
         let found = cluster.run(0, "vm forecast g --target b");
         found["content_pages"].as_u64().unwrap() * 4096

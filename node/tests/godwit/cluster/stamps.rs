@@ -101,7 +101,7 @@ impl Seen {
 }
 
 /// The lease of the only guest with a disk in a pool; `None` while it is written.
-fn lease_in(pool: &Path) -> Option<DiskLease> {
+pub(super) fn lease_in(pool: &Path) -> Option<DiskLease> {
     let mut files = std::fs::read_dir(pool.join("leases")).ok()?.flatten();
     let block = std::fs::read(files.next()?.path()).ok()?;
     let length = u32::from_le_bytes(block.get(..4)?.try_into().ok()?);
@@ -200,6 +200,7 @@ fn a_shared_disk_is_never_written_by_two_whatever_fails() {
     cluster.kill(home);
     goes_on(&cluster, 1);
     cluster.start(home);
+    cluster.until_ready(home);
     goes_on(&cluster, 1);
     let guest = cluster.vm(home, "db");
     let epoch = guest["epoch"].as_u64();
@@ -226,9 +227,9 @@ fn a_shared_disk_is_never_written_by_two_whatever_fails() {
     is_stamped_by(&cluster, 4);
     home = cluster.until_running(0, "db");
 
-    // Both are killed.
-    cluster.kill_guests(home);
+    // Both are killed, the daemon first, so that it does not restart the guest.
     cluster.kill(home);
+    cluster.kill_guests(home);
     goes_on(&cluster, 3);
     is_stamped_by(&cluster, 5);
 
