@@ -20,6 +20,7 @@
 //! | `files`, `writer` | a node's replicas, and the writer of a volume |
 //! | `checks`, `recovery` | what must always hold, and what must hold after the faults |
 //! | `regressions` | sequences that random runs reach too rarely |
+//! | `restores` | drains and rolls that follow each other, and the return of their VMs |
 //! | `tests` | random runs, all pairs of operations, and each operation disturbed at each step |
 
 mod checks;
@@ -29,6 +30,7 @@ mod jobs;
 mod recovery;
 mod regressions;
 mod requests;
+mod restores;
 mod rolls;
 mod setup;
 mod tests;

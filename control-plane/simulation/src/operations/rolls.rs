@@ -7,6 +7,7 @@ use godwit_control_plane::state::State;
 use godwit_proto::cluster::{
     Command, DriverReport, HostCommand, RollChange, RollCommand, RollOptions, RollStep,
 };
+use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{NodeId, OperationId};
 
 use super::setup::{NODES, index};
@@ -39,6 +40,16 @@ impl World {
             (host.is_outdated, host.outdated_processes) = (true, host.begun.clone());
         }
         Some(())
+    }
+
+    /// The operator's CLI stops the roll.
+    pub(super) fn fail_roll(&mut self) -> Option<()> {
+        let report = DriverReport::Failed(CodedError::new(ErrorCode::Other, "failed").into());
+        let (roll, change) = (
+            self.state.active_roll()?.id,
+            RollChange::Driver(DRIVER, report),
+        );
+        self.ask(Command::Roll(RollCommand { roll, change }))
     }
 
     pub(super) fn resume_roll(&mut self) -> Option<()> {

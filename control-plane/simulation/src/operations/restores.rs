@@ -1,0 +1,176 @@
+//! A restore brings back the VMs that any drain of one maintenance has moved (CLU-47).
+
+use godwit_control_plane::plan::{call_home, evacuate, keep_earlier_moves};
+use godwit_control_plane::scheduler::Space;
+use godwit_control_plane::workload::Random;
+use godwit_proto::cluster::{
+    Command, DrainPlan, DrainWay, FeatureLevel, NodeCommand, OperationType as Type, PlannedMove,
+    RollStep,
+};
+use godwit_proto::id::{NodeId, OperationId};
+use godwit_proto::migrate::Terms;
+
+use super::setup::{NODES, VMS};
+use super::world::World;
+
+const HOME: NodeId = NODES[0];
+/// How many runs continue from each step. All but the first have delays and losses.
+const SEEDS: u64 = 3;
+
+impl World {
+    /// Both VMs run on [`HOME`].
+    fn with_two_vms() -> Self {
+        let mut world = Self::new(FeatureLevel::SUPPORTED, 0);
+        for vm in VMS {
+            world.create_vm(vm, &[&NODES[..3]], false);
+        }
+        world.recover();
+        assert_eq!(world.vms_at_home(), VMS.len());
+        world
+    }
+
+    fn vms_at_home(&self) -> usize {
+        let vms = self.state.guests_on(HOME);
+        vms.filter(|vm| vm.ownership.hosts().eq([HOME])).count()
+    }
+
+    #[track_caller]
+    fn until(&mut self, what: &str, is_reached: impl Fn(&Self) -> bool) {
+        let deadline = self.now + 300;
+        while !is_reached(self) {
+            let roll = self.state.active_roll();
+            assert!(self.now < deadline, "not true: {what}; {roll:?}");
+            self.round();
+        }
+    }
+
+    /// Does what the API does for `node drain --parallel 1`.
+    fn drain(&mut self) {
+        let planned = evacuate(&self.state, &Space::default(), HOME, false);
+        let moves = planned.moves.iter().map(|one| PlannedMove {
+            guest: one.guest,
+            target: one.target,
+            epoch: None,
+            departure: None,
+        });
+        let mut plan = DrainPlan {
+            node: HOME,
+            operation: OperationId::from_bytes(self.new_id()),
+            way: DrainWay::Out,
+            terms: Terms::default(),
+            parallel: Some(1),
+            moves: moves.collect(),
+        };
+        keep_earlier_moves(&self.state, &mut plan);
+        let drain = NodeCommand::Drain {
+            node: HOME,
+            operation: plan.operation,
+            plan: Some(Box::new(plan)),
+            use_reserve: true,
+            stopped_vms: false,
+            move_replicas: false,
+            stop_blocked_s: None,
+        };
+        self.ask(Command::Node(drain)).unwrap();
+    }
+
+    fn finish_drain(&mut self) {
+        self.until("the drain ends", |world| {
+            world.state.drain_of(HOME).is_none()
+        });
+        assert_eq!(self.vms_at_home(), 0);
+    }
+
+    fn finish_roll(&mut self) {
+        self.until("the roll ends", |world| world.state.active_roll().is_none());
+    }
+
+    fn cancel_open(&mut self, kind: Type) -> Option<()> {
+        let record = self
+            .state
+            .open_records()
+            .find(|one| one.kind == kind)?
+            .clone();
+        self.cancel(&record)
+    }
+
+    /// Does what the API does for `node restore`.
+    fn restore(&mut self) {
+        let plan = call_home(&self.state, HOME, Terms::default()).map(Box::new);
+        let uncordon = NodeCommand::Uncordon { node: HOME, plan };
+        self.ask(Command::Node(uncordon)).unwrap();
+    }
+
+    #[track_caller]
+    fn assert_all_return(mut self) {
+        self.until("all VMs are back", |world| world.vms_at_home() == VMS.len());
+        self.recover();
+        assert_eq!(self.checks.violations, [].into());
+    }
+
+    /// Calls `test` after a drain that was aborted at each of its steps, and after one that has completed.
+    fn after_each_drain(mut self, test: impl Fn(Self)) {
+        self.drain();
+        let deadline = self.now + 100;
+        loop {
+            let mut aborted = self.clone();
+            let has_completed = aborted.cancel_open(Type::Drain).is_none();
+            for seed in 0..SEEDS {
+                let mut world = aborted.clone();
+                (world.random, world.slowness) = (Random::new(self.now << 8 | seed), 1 + seed);
+                world.note(|| format!("continuing with seed {seed}"));
+                test(world);
+            }
+            if has_completed {
+                return assert_eq!(self.vms_at_home(), 0);
+            }
+            assert!(self.now < deadline, "the drain does not end");
+            self.round();
+        }
+    }
+}
+
+#[test]
+fn a_restore_brings_back_the_vms_of_both_of_two_drains() {
+    World::with_two_vms().after_each_drain(|mut world| {
+        world.drain();
+        world.finish_drain();
+        world.restore();
+        world.assert_all_return();
+    });
+}
+
+#[test]
+fn a_resumed_roll_brings_back_the_vms_of_an_earlier_drain() {
+    let mut world = World::with_two_vms();
+    world.start_roll(&[HOME], false).unwrap();
+    world.until("the roll cordons the node", |world| {
+        world.state.active_roll().unwrap().nodes[0].step == RollStep::Cordoned
+    });
+    world.fail_roll().unwrap();
+    world.after_each_drain(|mut world| {
+        world.resume_roll().unwrap();
+        world.finish_roll();
+        world.assert_all_return();
+    });
+}
+
+#[test]
+fn a_drained_node_gets_its_vms_back_after_any_new_roll() {
+    let mut world = World::with_two_vms();
+    world.drain();
+    world.finish_drain();
+
+    world.start_roll(&[HOME], false).unwrap();
+    world.until("the roll refuses the drained node", |world| {
+        let reasons = &world.state.active_roll().unwrap().waits_for;
+        reasons.iter().any(|reason| reason.contains("is cordoned"))
+    });
+    world.cancel_open(Type::Roll).unwrap();
+
+    // This moves the VMs away from where the drain put them, and back.
+    world.start_roll(&NODES[1..3], false).unwrap();
+    world.finish_roll();
+    world.restore();
+    world.assert_all_return();
+}
