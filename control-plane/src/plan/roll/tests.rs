@@ -1,4 +1,4 @@
-//! Rolls and upgrades of three nodes with a replicated VM. The test acts as the leader, the hosts and the driver.
+//! Rolls and upgrades of a few nodes with a replicated VM. The test acts as the leader, the hosts and the driver.
 
 use godwit_proto::cluster::{
     DriverReport, FeatureLevel, GuestControl, HostCommand, NodeCommand, ObservedState,
@@ -55,8 +55,12 @@ fn batches() -> Vec<Vec<NodeId>> {
 
 impl World {
     fn new() -> Self {
-        let (cluster, mut facts) = (Cluster::running(3), Facts::default());
-        for id in (1..=3).map(node) {
+        Self::of(3)
+    }
+
+    fn of(voters: u8) -> Self {
+        let (cluster, mut facts) = (Cluster::running(voters), Facts::default());
+        for id in (1..=voters).map(node) {
             facts.group.voters.push((id, None));
             let host = Host {
                 boot: Some(0),
@@ -182,7 +186,15 @@ impl World {
     }
 
     fn drive(&mut self) -> Option<DriverReport> {
-        let first = self.roll().batch().next()?;
+        let needs_driver = [
+            RollStep::Pending,
+            RollStep::Drained,
+            RollStep::CommandGranted,
+        ];
+        let first = self
+            .roll()
+            .batch()
+            .find(|one| needs_driver.contains(&one.step))?;
         let (id, index) = (first.id, first.commands_done);
         Some(match first.step {
             RollStep::Pending => DriverReport::RequestDrain(id),
@@ -290,6 +302,71 @@ fn a_roll_runs_each_command_once_with_a_new_leader_or_driver_at_any_step() {
             assert!(world.are_all_open() && world.record().ended.is_some());
         });
     }
+}
+
+#[test]
+fn a_roll_stops_at_a_failed_command_or_a_missing_reboot_and_resumes_there() {
+    let mut world = World::rolling().without_reboots();
+    world.until(|world| world.roll().nodes[0].commands_done == 1);
+    world.reach(RollStep::CommandGranted);
+    let failed = DriverReport::Failed(CodedError::new(ErrorCode::Other, "failed").into());
+    world.change(RollChange::Driver(1, failed)).unwrap();
+    assert_eq!(world.actions(), []);
+    assert_eq!(world.state().guests_on(node(1)).count(), 0);
+    assert_eq!(
+        world.state().roll_label(node(2)).unwrap(),
+        "00000001.pending"
+    );
+
+    world.resume(options(2, true));
+    assert_eq!(
+        world.finish().unwrap(),
+        "node n1 did not reboot after 200 s"
+    );
+    world.hosts_reboot = true;
+    world.resume(options(3, true));
+    assert_eq!(world.finish(), None);
+    // Only the command that did not reboot its node has run again.
+    assert_eq!(world.maintained, [1, 1, 1, 2, 2, 3, 3].map(node));
+    assert_eq!(world.state().guests_on(node(1)).count(), 1);
+}
+
+#[test]
+fn a_node_that_stays_down_stops_its_roll_and_blocks_the_next() {
+    let mut world = World::rolling();
+    world.reach(RollStep::Returning);
+    world.facts.hosts.remove(&node(1));
+    assert_eq!(world.finish().unwrap(), "node n1 is not back after 202 s");
+
+    world.change(RollChange::Abort).unwrap();
+    world.id = OperationId::from_bytes([0xab; 16]);
+    let start = RollChange::Start(options(2, true), vec![vec![node(3)]]);
+    world.change(start).unwrap();
+    world.until(|world| world.waits_for().contains("would lose its quorum"));
+    assert!(world.finish().is_some() && world.step() < RollStep::Cordoned);
+}
+
+#[test]
+fn a_batch_is_maintained_together_unless_the_quorum_needs_it() {
+    let start = |batch: &[u8]| {
+        let (mut world, batch) = (World::of(5), batch.iter().copied().map(node).collect());
+        world
+            .change(RollChange::Start(options(1, true), vec![batch]))
+            .unwrap();
+        world
+    };
+    let mut world = start(&[1, 4]);
+    let all_at = |step| move |world: &World| world.roll().nodes.iter().all(|one| one.step == step);
+    world.until(all_at(RollStep::CommandGranted));
+    assert_eq!(world.state().guests_on(node(1)).count(), 0);
+    world.until(all_at(RollStep::Restoring));
+    assert_eq!(world.finish(), None);
+    assert_eq!(world.maintained, [1, 4, 1, 4].map(node));
+    assert_eq!(world.state().guests_on(node(1)).count(), 1);
+
+    let mut world = start(&[3, 4, 5]);
+    world.until(|world| world.waits_for().contains("2 of 5 voters would remain"));
+    assert!(world.finish().is_some() && world.are_all_open());
 }
 
 #[test]
