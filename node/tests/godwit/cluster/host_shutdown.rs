@@ -103,7 +103,7 @@ impl Cluster {
 
 #[test]
 fn vms_shut_down_with_their_host_and_start_at_boot_unless_they_were_off() {
-    let mut cluster = Cluster::with_short_leases(1);
+    let mut cluster = Cluster::of(1);
     cluster.create_stubborn("stubborn", "restart", "");
     cluster.create_stubborn("stopped", "never", "");
     cluster.run(0, "vm stop stopped");
@@ -148,7 +148,7 @@ fn vms_shut_down_with_their_host_and_start_at_boot_unless_they_were_off() {
 
 #[test]
 fn vms_migrate_away_and_back_by_policy_and_are_shut_down_without_a_quorum() {
-    let mut cluster = Cluster::with_short_leases(3);
+    let mut cluster = Cluster::of(3);
     cluster.configure(2, "host_shutdown", json!({"policy": "migrate"}));
     cluster.run(0, &format!("node set {} --label only=here", NAMES[2]));
     cluster.create_stubborn("mobile", "never", &format!("--node {}", NAMES[2]));

@@ -158,15 +158,14 @@ fn a_drain_moves_the_only_vote_and_names_the_disks_that_stay() {
 
 #[test]
 fn a_drain_plan_warns_of_a_dead_node_and_of_losing_the_quorum() {
-    let mut cluster = Cluster::with_short_leases(3);
+    let mut cluster = Cluster::of(3);
     let warnings = |cluster: &Cluster, node| {
         cluster.run(0, &format!("node drain {node} --plan"))["warnings"].to_string()
     };
     cluster.kill(2);
-    cluster.until("c is called dead", |cluster| {
-        warnings(cluster, "c").contains("node c is down")
-    });
-    assert!(warnings(&cluster, "b").contains("loses its quorum"));
+    cluster.until_lost(0, 2);
+    assert_contains(&warnings(&cluster, "c"), "node c is down");
+    assert_contains(&warnings(&cluster, "b"), "loses its quorum");
 }
 
 #[test]

@@ -10,6 +10,8 @@ use crate::support::assert_contains_all;
 #[test]
 fn a_node_with_the_last_replica_leaves_only_after_a_drain_has_moved_it() {
     let cluster = Cluster::of(3);
+    // The plan moves a replica only to a node that has reported its pool.
+    cluster.reached_by("default", 3);
     let run = |line: &str| cluster.run(0, line);
     let (volume, content) = cluster.import_volume();
     run("volume create w --size 4M --node a --replicas 2");

@@ -61,26 +61,22 @@ fn the_self_test_visits_each_node_and_deletes_its_vm_also_when_interrupted() {
     assert_eq!(last["code"], ErrorCode::Cancelled.exit_code(), "{last}");
     assert_eq!(vms(), 0);
 
-    let texts = [
-        "on b",
-        "b to a",
-        "a to b",
-        "b to c",
-        "c to b",
-        "no longer exists",
-    ];
-    assert_steps(doctor(), &texts.map(|text| ("ok", text)));
-    assert_eq!(vms(), 0);
-
-    for node in ["a", "c"] {
-        cluster.run(1, &format!("node cordon {node}"));
-    }
-    let skipped = ("note", "which is cordoned");
+    cluster.run(1, "node cordon a");
     assert_steps(
         doctor(),
-        &[("ok", "on b"), skipped, skipped, ("ok", "no longer exists")],
+        &[
+            ("ok", "on b"),
+            ("note", "skipped node a, which is cordoned"),
+            ("ok", "b to c"),
+            ("ok", "c to b"),
+            ("ok", "no longer exists"),
+        ],
     );
-    cluster.run(1, "node cordon b");
+    assert_eq!(vms(), 0);
+
+    for node in ["b", "c"] {
+        cluster.run(1, &format!("node cordon {node}"));
+    }
     assert_steps(
         doctor(),
         &[("ok", "no longer exists"), ("problem", "cordoned")],
