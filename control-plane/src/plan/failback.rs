@@ -46,14 +46,18 @@ pub fn call_home(state: &State, node: NodeId, terms: Terms) -> Option<DrainPlan>
     })
 }
 
-/// Adds the VMs that an earlier drain has moved away to the `plan` of a new one, if that drain's cordon is still in place.
+/// Adds the VMs that an earlier drain has moved away to the `plan` of a new one, if the node is still cordoned.
 /// A node has only one plan, so a restore would otherwise forget them.
 pub fn keep_earlier_moves(state: &State, plan: &mut DrainPlan) {
-    let cause = state.node(plan.node).and_then(Node::cordon_cause);
-    let is_continued = matches!(
-        cause,
-        Some(CordonCause::Drained | CordonCause::DrainAborted)
-    );
+    let is_continued = match state.node(plan.node).and_then(Node::cordon_cause) {
+        Some(CordonCause::Drained | CordonCause::DrainAborted) => true,
+        // A roll cordons only nodes that are in service, so an earlier drain belongs to another maintenance.
+        Some(CordonCause::Requested) => {
+            let roll = state.active_roll();
+            roll.is_none_or(|roll| roll.batch().all(|one| one.id != plan.node))
+        }
+        Some(CordonCause::HostShutdown) | None => false,
+    };
     let earlier = state.drain_plan(plan.node);
     let Some(earlier) = earlier.filter(|earlier| is_continued && earlier.way == DrainWay::Out)
     else {
@@ -61,8 +65,9 @@ pub fn keep_earlier_moves(state: &State, plan: &mut DrainPlan) {
     };
     let planned: BTreeSet<GuestId> = plan.moves.iter().map(|one| one.guest).collect();
     let moved = earlier.moves.iter().filter(|one| {
-        let is_at_target = |guest: &Guest| guest.ownership.hosts().any(|host| host == one.target);
-        !planned.contains(&one.guest) && state.guest(one.guest).is_some_and(is_at_target)
+        // One that is stopped or on a third node may be back on its target by the time of the restore.
+        let has_left = |guest: &Guest| guest.ownership.hosts().ne([plan.node]);
+        !planned.contains(&one.guest) && state.guest(one.guest).is_some_and(has_left)
     });
     let room = limits::MAX_PLANNED_MOVES.saturating_sub(plan.moves.len());
     plan.moves.extend(moved.take(room).cloned());

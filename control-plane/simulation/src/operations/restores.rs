@@ -174,3 +174,31 @@ fn a_drained_node_gets_its_vms_back_after_any_new_roll() {
     world.restore();
     world.assert_all_return();
 }
+
+#[test]
+fn a_cordon_between_two_drains_does_not_change_what_a_restore_brings_back() {
+    World::with_two_vms().after_each_drain(|mut world| {
+        let cordon = NodeCommand::Cordon {
+            node: HOME,
+            reason: "repair".into(),
+            use_reserve: true,
+        };
+        world.ask(Command::Node(cordon)).unwrap();
+        world.drain();
+        world.finish_drain();
+        world.restore();
+        world.assert_all_return();
+    });
+}
+
+#[test]
+fn a_roll_that_waits_for_a_drained_node_lets_its_restore_finish() {
+    let mut world = World::with_two_vms();
+    world.drain();
+    world.finish_drain();
+    world.start_roll(&[HOME], false).unwrap();
+    world.round();
+    world.restore();
+    world.finish_roll();
+    world.assert_all_return();
+}

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use godwit_proto::cluster::{DrainWay, OperationState, RollNode, RollStep as Step, Scheduling};
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::id::{NodeId, OperationId};
+use godwit_proto::id::{GuestId, NodeId, OperationId};
 use godwit_proto::migrate::Terms;
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -110,6 +110,14 @@ impl Round<'_> {
             reasons.push("the cluster lacks failover capacity (N+1); --force ignores this".into());
         }
         for &node in batch {
+            // A cordon would cancel the restore.
+            if self
+                .returns_to(node)
+                .any(|(_, status)| matches!(status, Return::Moving | Return::Waiting))
+            {
+                let name = self.safety.name(node);
+                reasons.push(format!("VMs are still migrating back to node {name}"));
+            }
             for blocked in evacuate(self.state, &self.facts.space, node, false).blocked {
                 // Stopped VMs stay on their node.
                 if self.roll.options.stop_blocked_s.is_none()
@@ -325,16 +333,17 @@ impl Round<'_> {
         }
     }
 
-    fn follow_restore(&mut self, node: &RollNode) -> Outcome {
-        let plan = self
-            .state
-            .drain_plan(node.id)
-            .filter(|plan| plan.way == DrainWay::Home);
-        let (mut coming, mut held) = (0, Vec::new());
-        for (guest, status) in plan
+    /// The VMs of a node's restore.
+    fn returns_to(&self, node: NodeId) -> impl Iterator<Item = (GuestId, Return)> {
+        let plan = self.state.drain_plan(node);
+        plan.filter(|plan| plan.way == DrainWay::Home)
             .into_iter()
             .flat_map(|plan| returns(self.state, &self.facts.space, plan))
-        {
+    }
+
+    fn follow_restore(&mut self, node: &RollNode) -> Outcome {
+        let (mut coming, mut held) = (0, Vec::new());
+        for (guest, status) in self.returns_to(node.id) {
             match status {
                 Return::Home | Return::Elsewhere => {}
                 Return::Moving | Return::Waiting => coming += 1,

@@ -228,9 +228,12 @@ fn a_repeated_drain_remembers_the_vms_that_have_left() {
     };
     assert_eq!(kept(&workload.state), [(step.guest, step.node)]);
 
-    // After the node was in service again, a drain starts afresh.
+    workload.apply(commands::stop(step.guest)).unwrap();
+    workload.report(step.guest, ObservedState::Stopped).unwrap();
+    assert_eq!(kept(&workload.state), [(step.guest, step.node)]);
+
+    // The drain of a node in service starts afresh.
     workload.apply(commands::uncordon(node)).unwrap();
-    workload.apply(commands::cordon(node, "repair")).unwrap();
     assert_eq!(kept(&workload.state), []);
 }
 
