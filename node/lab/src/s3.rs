@@ -8,7 +8,6 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use godwit_proto::codes::CodedError;
-use rustix::process::{Pid, Signal, kill_process};
 
 use crate::{ReservedPort, failed};
 
@@ -134,19 +133,6 @@ impl S3Server {
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.ports[0].address()
-    }
-
-    /// Makes it hang, or continue.
-    pub fn set_frozen(&self, is_frozen: bool) {
-        // It is a child that nobody has waited for, so it exists.
-        let _ = kill_process(
-            Pid::from_child(&self.child),
-            if is_frozen {
-                Signal::STOP
-            } else {
-                Signal::CONT
-            },
-        );
     }
 }
 

@@ -1,10 +1,10 @@
 //! A cluster on loopback, and a directory in which OpenTofu works.
 
 use std::fs;
-use std::net::UdpSocket;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
+use godwit_lab::ReservedPort;
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -17,6 +17,7 @@ pub(crate) struct Site {
     directory: TempDir,
     godwit: PathBuf,
     daemons: Vec<Child>,
+    ports: Vec<ReservedPort>,
 }
 
 impl Site {
@@ -36,6 +37,7 @@ impl Site {
             directory: tempfile::tempdir().expect("a directory"),
             godwit,
             daemons: Vec::new(),
+            ports: Vec::new(),
         };
         let beside = site.godwit.with_file_name("terraform-provider-godwit");
         let provider = if beside.exists() {
@@ -50,11 +52,12 @@ impl Site {
             &format!("provider_installation {{\n{overrides}\n}}"),
         );
         for node in nodes {
-            let free = UdpSocket::bind("127.0.0.1:0").and_then(|socket| socket.local_addr());
+            let port = ReservedPort::new().expect("a port");
             let options = format!(
                 "--data-dir {node} --name {node} --listen {}",
-                free.expect("a port")
+                port.address()
             );
+            site.ports.push(port);
             if site.daemons.is_empty() {
                 site.godwit(&format!("cluster init {options}"));
             } else {
