@@ -32,8 +32,8 @@ use crate::support::{PATIENCE, in_lanes, names};
 const MOST_BYTES: u64 = (16 + 2) << 20;
 /// How long a peer floods.
 const FLOOD: Duration = Duration::from_secs(5);
-/// Targets that are lied to at once.
-const AT_ONCE: usize = 4;
+/// Targets that are lied to at once. Most of them wait for seconds for a source that does not leave.
+const AT_ONCE: usize = 12;
 
 /// What a source does wrong.
 #[derive(Clone, Copy, Debug)]

@@ -193,7 +193,11 @@ fn whatever_a_target_says_the_guest_stays_for_a_coded_reason_and_can_be_moved_la
             let mut link = target.accept().await;
             lie.tell(&mut link).await;
         });
-        let words = format!("migrate --timeout 7 --from a.sock --to {to} --token {token}");
+        let seconds = match expected {
+            ErrorCode::TimedOut => 2,
+            _ => PATIENCE.as_secs(),
+        };
+        let words = format!("migrate --timeout {seconds} --from a.sock --to {to} --token {token}");
         let before = peak_bytes(source.pid()).unwrap();
         let moved = godwit(dir, &words);
         runtime.block_on(within(PATIENCE, told)).unwrap();

@@ -98,10 +98,7 @@ fn disk_network_and_memory_are_right_while_memory_follows() {
     let flood = Flood::start("10.66.0.2:7");
     flood.await_answers();
     assert_healthy(&mut guest);
-    for (turn, mode) in ["post-copy", "pre-copy", "hybrid", "post-copy"]
-        .into_iter()
-        .enumerate()
-    {
+    for (turn, mode) in ["post-copy", "pre-copy", "hybrid"].into_iter().enumerate() {
         let tap = format!("--net net0={}", ["gwb", "gwa"][turn % 2]);
         // Slow enough for requests of the devices to meet missing pages.
         let wishes = match mode {

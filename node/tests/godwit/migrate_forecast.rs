@@ -11,8 +11,8 @@ use serde_json::Value;
 
 use crate::migrate_modes::has_post_copy;
 use crate::moving::{
-    SMALL_CHECK, assert_all_memory_intact, assert_healthy, assert_memory_intact, page_bytes,
-    receive, report, request, run, run_idle, until_progress, with_disk,
+    Hold, SMALL_CHECK, assert_all_memory_intact, assert_healthy, assert_memory_intact, page_bytes,
+    receive, report, request, run, run_idle, run_with_chaos, until_progress, with_disk,
 };
 use crate::support::{Ended, PATIENCE, godwit, temp_dir};
 
@@ -221,18 +221,21 @@ fn a_forecast_that_is_cancelled_or_makes_no_sense_changes_nothing() {
 #[test]
 fn an_urgent_migration_keeps_its_priority_at_both_ends() {
     let dir = &*temp_dir();
-    let mut source = run(dir, "a.sock", "1", "check=2M,rate:10,verify:10");
+    let mut source = run_with_chaos(dir, "a.sock", "check=2M,rate:10,verify:10");
     report(&mut source, "check id=", "filled");
     let (target, to, token) = receive(dir, "token", "");
     let usual = rustix::process::getpriority_process(None).unwrap();
     let mut ends = [source.pid(), target.pid()].map(|pid| (pid, Vec::new()));
     thread::scope(|scope| {
         let options = "--urgent --mode pre-copy --bandwidth 2M";
+        let mut hold = Some(Hold::before_handover(&dir.join("a.sock")));
         let mover = scope.spawn(move || migrate(dir, &to, &token, options));
+        until_progress(dir, "a.sock", |_| true);
         while !mover.is_finished() {
             for (pid, seen) in &mut ends {
                 seen.extend(priorities(*pid, "migration"));
             }
+            hold.take_if(|_| ends.iter().all(|(_, seen)| !seen.is_empty()));
             thread::sleep(Duration::from_millis(20));
         }
         mover.join().unwrap().document();

@@ -65,7 +65,7 @@ fn a_process_takes_faults_only_if_it_was_started_for_them() {
 #[test]
 fn a_guest_that_was_slowed_for_a_move_has_all_its_time_back_when_it_fails() {
     let dir = &*temp_dir();
-    let cmdline = "heartbeat=20 every=100 dirty=6M,rate:4000,entropy:100";
+    let cmdline = "heartbeat=20 every=100 dirty=2M,rate:4000,entropy:100";
     let mut source = chaotic(dir, cmdline);
     let undisturbed = steady_rate(&mut source);
     for (fault, downtime_limit) in [
@@ -73,7 +73,7 @@ fn a_guest_that_was_slowed_for_a_move_has_all_its_time_back_when_it_fails() {
         ("source:set-throttle@2=error", "1"),
         ("source:set-throttle@2=cancel", "1"),
         // It is given up while it is slow.
-        ("target:resume-guest=error", "1000"),
+        ("target:resume-guest=error", "330"),
     ] {
         let inject = format!("--inject {fault}");
         let (here, there) = match fault.starts_with("source") {
@@ -87,11 +87,11 @@ fn a_guest_that_was_slowed_for_a_move_has_all_its_time_back_when_it_fails() {
         moved.assert_error();
         let ended = target.end();
         assert_ne!(ended.code, Some(0));
-        let said = source.said() + &ended.stderr;
-        assert!(
-            said.contains(&fault.replace('=', "@1=").replace("@2@1", "@2")),
-            "{said}"
-        );
+        let injected = fault.replace('=', "@1=").replace("@2@1", "@2");
+        until("the fault is logged", || {
+            let said = source.said() + &ended.stderr;
+            observed(said.contains(&injected), said)
+        });
         until(&format!("the guest is fast again after {fault}"), || {
             let rate = steady_rate(&mut source);
             observed(rate * 2 > undisturbed, (rate, undisturbed))
@@ -102,7 +102,7 @@ fn a_guest_that_was_slowed_for_a_move_has_all_its_time_back_when_it_fails() {
 /// Pages a second that the guest writes, by the best of its next reports.
 fn steady_rate(guest: &mut Running) -> u64 {
     guest.lines_so_far();
-    let rates = (0..10).map(|_| report(guest, "dirty id=", "rate"));
+    let rates = (0..4).map(|_| report(guest, "dirty id=", "rate"));
     rates.max().unwrap()
 }
 

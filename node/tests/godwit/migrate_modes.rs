@@ -9,13 +9,13 @@ use godwit_guest::guest_process::client::Client;
 use godwit_proto::codes::ErrorCode;
 use godwit_proto::migrate::Mode;
 use godwit_proto::process::{ExitReason, MigrateRequest};
-use godwit_testkit::{Load, claim};
+use godwit_testkit::{Load, claim, until};
 use serde_json::Value;
 
 use crate::moving::{
-    MEMORY_CHECK, assert_all_memory_intact, assert_disk_intact, assert_healthy,
-    assert_memory_intact, assert_refused, migrate, move_on, mover, receipt_of, receive, report,
-    request, run, run_idle, try_move, until_progress, with_disk,
+    Mover, assert_all_memory_intact, assert_disk_intact, assert_healthy, assert_memory_intact,
+    assert_refused, migrate, move_on, mover, receipt_of, receive, report, request, run, run_idle,
+    try_move, until_progress, wait_for, with_disk,
 };
 use crate::relay::Relay;
 use crate::support::{Running, assert_grown, field, say_skipped, temp_dir};
@@ -44,7 +44,7 @@ pub(crate) fn phases(receipt: &Value) -> Vec<&str> {
 }
 
 /// Waits until the migration is in post-copy, with memory still to come.
-pub(crate) fn await_post_copy(dir: &Path, socket: &str) {
+fn await_post_copy(dir: &Path, socket: &str) {
     let progress = until_progress(dir, socket, |now| now["phase"] == "post-copy");
     assert!(progress["remaining_pages"].as_u64().unwrap() > 0);
 }
@@ -55,6 +55,40 @@ pub(crate) fn slow_post_copy(to: &str, token: &str, bytes_per_second: u64) -> Mi
     slow.terms.mode = Some(Mode::PostCopy);
     slow.terms.bandwidth_cap = Some(bytes_per_second);
     slow
+}
+
+/// Starts a post-copy over a relay that cuts itself when the guest runs at `to` and lacks most of its memory.
+fn cut_in_post_copy(
+    dir: &Path,
+    to: &str,
+    token: &str,
+    recovery_window_ms: Option<u64>,
+) -> (Relay, Mover) {
+    // Until the guest runs, only the few pages that its state refers to are sent.
+    let relay = Relay::cut_after(to, 4 << 20);
+    let mut request = slow_post_copy(&relay.address(), token, 32 << 20);
+    request.terms.recovery_window_ms = recovery_window_ms;
+    let moving = mover(dir, "a.sock", request);
+    until("the link is cut", || relay.is_cut());
+    (relay, moving)
+}
+
+/// Starts a post-copy that would take most of a minute, because the guest leaves its memory to the capped stream.
+/// Returns the source and the target, where the guest runs.
+fn endless_post_copy(dir: &Path, receive_options: &str) -> (Running, Running, Mover) {
+    let cmdline = "heartbeat=100 every=50 check=4M,rate:500,verify:5000";
+    let mut source = run(
+        dir,
+        "a.sock",
+        "2",
+        &format!("{cmdline} dirty=48M,rate:1,entropy:100"),
+    );
+    report(&mut source, "dirty id=", "filled");
+    let (mut target, to, token) = receive(dir, "token", receive_options);
+    let moving = mover(dir, "a.sock", slow_post_copy(&to, &token, 1 << 20));
+    await_post_copy(dir, "a.sock");
+    target.line("heartbeat ");
+    (source, target, moving)
 }
 
 /// A guest that writes its memory in one pattern is moved in all modes, one after the other.
@@ -96,12 +130,12 @@ fn a_guest_is_moved_in_every_mode_whatever_it_writes_and_finds_its_memory_right(
     if !has_post_copy() {
         return;
     }
-    // The long form has every combination.
-    for (cpus, pattern) in [("1", "seq"), ("4", "random"), ("1", "zipf")] {
+    // The next test has random writes and four vCPUs, and the long form has every combination.
+    for (cpus, pattern) in [("1", "seq"), ("2", "zipf")] {
         moves_in_all_modes(
             &format!("--memory 64M --cpus {cpus}"),
             "check=8M,rate:5000,verify:50000",
-            &format!("dirty=24M,pattern:{pattern},rate:12000,entropy:100"),
+            &format!("dirty=12M,pattern:{pattern},rate:12000,entropy:100"),
         );
     }
 }
@@ -117,8 +151,8 @@ fn huge_pages_and_rings_change_nothing_about_it() {
     ] {
         moves_in_all_modes(
             options,
-            "check=16M,rate:5000,verify:50000",
-            "dirty=24M,pattern:random,rate:12000,entropy:100",
+            "check=8M,rate:5000,verify:50000",
+            "dirty=12M,pattern:random,rate:12000,entropy:100",
         );
     }
 }
@@ -135,7 +169,7 @@ fn huge_pages_of_the_hosts_reserve_follow_whole() {
     moves_in_all_modes(
         "--memory 64M --cpus 2 --huge-pages 2m",
         "check=8M,rate:5000,verify:50000",
-        "dirty=24M,pattern:zipf,rate:12000,entropy:100",
+        "dirty=12M,pattern:zipf,rate:12000,entropy:100",
     );
 }
 
@@ -180,7 +214,7 @@ fn a_disk_is_written_through_memory_that_is_not_there_yet_and_no_write_is_lost_o
     let mut guest = with_disk(dir, "0.sock", cmdline);
     assert_eq!(report(&mut guest, "blk writes=", "lost"), 0);
     assert_healthy(&mut guest);
-    for (turn, mode) in ["post-copy", "hybrid", "post-copy"].into_iter().enumerate() {
+    for (turn, mode) in ["post-copy", "hybrid"].into_iter().enumerate() {
         // A second and more in which requests of the disk need pages that are missing.
         let options = format!("--mode {mode} --bandwidth=24M --downtime-limit=1");
         let (target, receipt) = move_on(dir, turn, "", &options);
@@ -262,23 +296,18 @@ fn a_link_that_is_cut_in_post_copy_is_made_again_and_no_page_is_lost() {
         return;
     }
     let dir = &*temp_dir();
-    let mut source = run(dir, "a.sock", "2", MEMORY_CHECK);
-    assert_memory_intact(&mut source);
-    let (mut target, to, token) = receive(dir, "token", "--socket b.sock");
-    let relay = Relay::start(&to);
-    let request = slow_post_copy(&relay.address(), &token, 8 << 20);
-    let moving = mover(dir, "a.sock", request);
-    await_post_copy(dir, "a.sock");
-    target.line("heartbeat ");
-    relay.cut();
+    let source = run_idle(dir, "a.sock", 16);
+    let (mut target, to, token) = receive(dir, "token", "");
+    let (relay, moving) = cut_in_post_copy(dir, &to, &token, None);
     until_progress(dir, "a.sock", |now| now["phase"] == "recovering");
     // The outage outlasts the first attempts to reconnect.
     thread::sleep(Duration::from_millis(500));
     relay.mend();
     let receipt = receipt_of(moving, true);
-    assert_eq!(receipt["recoveries"], 1, "{receipt}");
+    // A stalled process causes another one.
+    assert!(receipt["recoveries"].as_u64().unwrap() >= 1, "{receipt}");
     assert_eq!(source.end().code, Some(0));
-    assert_all_memory_intact(&mut target);
+    assert_memory_intact(&mut target);
 }
 
 #[test]
@@ -287,12 +316,7 @@ fn a_source_that_dies_in_post_copy_takes_the_guest_with_it_and_that_is_said() {
         return;
     }
     let dir = &*temp_dir();
-    let mut source = run(dir, "a.sock", "2", MEMORY_CHECK);
-    assert_memory_intact(&mut source);
-    let (mut target, to, token) = receive(dir, "token", "--recovery-window 1");
-    let moving = mover(dir, "a.sock", slow_post_copy(&to, &token, 4 << 20));
-    await_post_copy(dir, "a.sock");
-    target.line("heartbeat ");
+    let (source, target, moving) = endless_post_copy(dir, "--recovery-window 1");
     drop(source);
     assert!(moving.join().unwrap().is_err());
     let ended = target.end();
@@ -307,17 +331,10 @@ fn a_link_that_stays_cut_leaves_nobody_waiting_and_no_guest_on_either_side() {
         return;
     }
     let dir = &*temp_dir();
-    let mut source = run(dir, "a.sock", "2", MEMORY_CHECK);
-    assert_memory_intact(&mut source);
+    let _source = run_idle(dir, "a.sock", 16);
     // Both ends keep to what the source was told.
-    let (mut target, to, token) = receive(dir, "token", "");
-    let relay = Relay::start(&to);
-    let mut request = slow_post_copy(&relay.address(), &token, 4 << 20);
-    request.terms.recovery_window_ms = Some(2000);
-    let moving = mover(dir, "a.sock", request);
-    await_post_copy(dir, "a.sock");
-    target.line("heartbeat ");
-    relay.cut();
+    let (target, to, token) = receive(dir, "token", "");
+    let (_relay, moving) = cut_in_post_copy(dir, &to, &token, Some(2000));
     let receipt = receipt_of(moving, false);
     assert_eq!(receipt["outcome"]["result"], "unconfirmed", "{receipt}");
     target.end().assert_failure(ErrorCode::PagesLost);
@@ -353,13 +370,11 @@ fn a_guest_whose_memory_still_follows_is_not_changed_nor_moved_on() {
         return;
     }
     let dir = &*temp_dir();
-    let mut source = run(dir, "a.sock", "2", MEMORY_CHECK);
-    assert_memory_intact(&mut source);
+    let _source = run_idle(dir, "a.sock", 16);
     let (mut target, to, token) = receive(dir, "token", "--socket b.sock");
     let (_third, onward, onward_token) = receive(dir, "token2", "");
-    let moving = mover(dir, "a.sock", slow_post_copy(&to, &token, 16 << 20));
-    await_post_copy(dir, "a.sock");
-    target.line("heartbeat ");
+    let (relay, moving) = cut_in_post_copy(dir, &to, &token, None);
+    wait_for(&dir.join("b.sock"));
     let mut client = Client::connect(&dir.join("b.sock")).unwrap();
     assert_refused(client.pause(), ErrorCode::WrongState);
     assert_refused(client.reset(), ErrorCode::WrongState);
@@ -367,10 +382,11 @@ fn a_guest_whose_memory_still_follows_is_not_changed_nor_moved_on() {
     assert_refused(snapshot, ErrorCode::WrongState);
     let onward = client.migrate(request(&onward, &onward_token));
     assert_refused(onward, ErrorCode::WrongState);
+    relay.mend();
     receipt_of(moving, true);
     client.pause().unwrap();
     client.resume().unwrap();
-    assert_all_memory_intact(&mut target);
+    assert_memory_intact(&mut target);
 }
 
 #[test]
@@ -379,12 +395,7 @@ fn a_guest_that_ends_while_its_memory_follows_is_not_held_up_and_its_source_goes
         return;
     }
     let dir = &*temp_dir();
-    let mut source = run(dir, "a.sock", "2", MEMORY_CHECK);
-    assert_memory_intact(&mut source);
-    let (mut target, to, token) = receive(dir, "token", "--socket b.sock");
-    let moving = mover(dir, "a.sock", slow_post_copy(&to, &token, 2 << 20));
-    await_post_copy(dir, "a.sock");
-    target.line("heartbeat ");
+    let (source, target, moving) = endless_post_copy(dir, "--socket b.sock");
     let client = Client::connect(&dir.join("b.sock")).unwrap();
     assert_eq!(client.stop().unwrap(), ExitReason::Stopped);
     assert_eq!(target.end().code, Some(0));

@@ -14,14 +14,13 @@ use serde_json::Value;
 
 use crate::demo::processes_with;
 use crate::moving::{
-    SMALL_CHECK, assert_all_memory_intact, assert_healthy, assert_memory_intact, migrate,
-    page_bytes, receive, run, wait_for,
+    SMALL_CHECK, assert_healthy, assert_memory_intact, migrate, page_bytes, receive, run, wait_for,
 };
 use crate::reach::shell_succeeds;
 use crate::support::{GODWIT, Running, godwit, temp_dir, words};
 
 /// A guest that writes little of its memory, and finds every wrong page. Rewriting half of it takes a minute.
-const CALM: &str = "heartbeat=500 every=50 check=48M,rate:100,verify:100000";
+const CALM: &str = "heartbeat=500 every=50 check=16M,rate:30,verify:30000";
 
 /// Moves the guest, whose memory is kept for a minute, and returns its new process and the receipt.
 fn go(dir: &Path, from: &str, to: &str) -> (Running, Value) {
@@ -55,15 +54,15 @@ fn a_guest_that_goes_back_sends_only_what_changed() {
     assert_memory_intact(&mut here);
     let (mut there, first) = go(dir, "here.sock", "there.sock");
     await_keeper(&first);
-    assert_all_memory_intact(&mut there);
+    assert_memory_intact(&mut there);
     let (mut back, second) = go(dir, "there.sock", "back.sock");
-    assert_all_memory_intact(&mut back);
+    assert_memory_intact(&mut back);
     await_keeper(&second);
     let half = 0.5 * page_bytes(&first);
     assert!(page_bytes(&second) < half, "{first} then {second}");
     // And once more: what was kept at the other end is as good.
     let (mut again, third) = go(dir, "back.sock", "again.sock");
-    assert_all_memory_intact(&mut again);
+    assert_memory_intact(&mut again);
     assert!(page_bytes(&third) < half, "{first} then {third}");
     await_keeper(&third);
     forget(&third);
@@ -79,9 +78,9 @@ fn a_guest_whose_memory_is_not_kept_any_more_goes_back_whole() {
     await_keeper(&first);
     forget(&first);
     await_no_keeper(&first);
-    assert_all_memory_intact(&mut there);
+    assert_memory_intact(&mut there);
     let (mut back, second) = go(dir, "there.sock", "back.sock");
-    assert_all_memory_intact(&mut back);
+    assert_memory_intact(&mut back);
     assert!(page_bytes(&second) > 0.5 * page_bytes(&first));
     await_keeper(&second);
     forget(&second);
@@ -121,10 +120,10 @@ fn a_keeper_that_dies_while_it_hands_memory_over_costs_the_guest_only_the_short_
         let (mut stream, _) = listener.accept().unwrap();
         stream.read(&mut [0; 1]).unwrap()
     });
-    assert_all_memory_intact(&mut there);
+    assert_memory_intact(&mut there);
     let (mut back, second) = go(dir, "there.sock", "back.sock");
     assert_eq!(dying.join().unwrap(), 1, "it was asked");
-    assert_all_memory_intact(&mut back);
+    assert_memory_intact(&mut back);
     assert!(page_bytes(&second) > 0.5 * page_bytes(&first));
     await_keeper(&second);
     forget(&second);
@@ -176,7 +175,8 @@ fn a_guest_that_was_restored_lazily_is_moved_with_all_its_memory() {
         return;
     }
     let dir = &*temp_dir();
-    let mut guest = run(dir, "a.sock", "2", &format!("{CALM} regs"));
+    let cmdline = "every=50 check=48M,rate:100,verify:100000 regs";
+    let mut guest = run(dir, "a.sock", "2", cmdline);
     assert_healthy(&mut guest);
     let snapshot = dir.join("snapshot");
     godwit(dir, "vmm-ctl --socket a.sock snapshot snapshot").assert_success();

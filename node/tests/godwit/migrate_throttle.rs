@@ -10,11 +10,11 @@ use crate::moving::{launch, mover, receipt_of, receive, report, request, until_p
 use crate::support::{field, temp_dir};
 
 /// Starts a guest whose second vCPU writes more than the link takes, moves it until it is slowed by 95 %,
-/// and returns the median of the gaps that its first vCPU, which writes next to nothing, sees in its clock.
-fn gap_of_the_idle_vcpu(dirty_log: &str) -> Duration {
+/// and returns the gaps that its first vCPU, which writes next to nothing, sees in its clock, from the smallest.
+fn gaps_of_the_idle_vcpu(dirty_log: &str) -> [Duration; 5] {
     claim(Load::BUSY);
     let dir = &*temp_dir();
-    let cmdline = "heartbeat=300 tick=1000 every=100 dirty=2M,cpu:1,rate:5000,entropy:100";
+    let cmdline = "heartbeat=300 tick=1000 every=100 dirty=1M,cpu:1,rate:5000,entropy:100";
     let options = format!("--memory 64M --cpus 2 --dirty-log {dirty_log}");
     let mut source = launch(dir, "a.sock", &options, cmdline);
     report(&mut source, "dirty id=", "rate");
@@ -34,20 +34,21 @@ fn gap_of_the_idle_vcpu(dirty_log: &str) -> Duration {
     until_progress(dir, "a.sock", |now| now["throttle_percent"] == 95);
     source.lines_so_far();
     source.line("heartbeat ");
-    let gaps = (0..7).map(|_| field(&source.line("heartbeat "), "gap_max_ns"));
-    let mut gaps: Vec<u64> = gaps.collect();
+    let gap = |()| Duration::from_nanos(field(&source.line("heartbeat "), "gap_max_ns"));
+    let mut gaps = [(); 5].map(gap);
     gaps.sort_unstable();
     client.cancel_migration().unwrap();
     receipt_of(mover, false);
-    Duration::from_nanos(gaps[3])
+    gaps
 }
 
 #[test]
 fn a_vcpu_that_writes_nothing_is_not_slowed_where_the_log_tells_who_does() {
     // At 95 % a vCPU sleeps 190 ms after each 10 ms that it ran.
     let asleep = Duration::from_millis(150);
-    let alike = gap_of_the_idle_vcpu("bitmap");
+    let alike = gaps_of_the_idle_vcpu("bitmap")[2];
     assert!(alike >= asleep, "a bitmap tells nothing: {alike:?}");
-    let own = gap_of_the_idle_vcpu("ring");
+    // A busy host adds gaps, but a throttled vCPU has one between any two heartbeats.
+    let own = gaps_of_the_idle_vcpu("ring")[0];
     assert!(own < asleep, "it was slowed for another one: {own:?}");
 }

@@ -24,6 +24,9 @@ pub(crate) const MEMORY_CHECK: &str = "heartbeat=100 every=50 check=48M,rate:500
 pub(crate) const BUSY_DISK: &str =
     "every=50 blk=size:8M,flush:7 check=8M,cpu:0,rate:5000,verify:20000";
 
+/// A migration in the background.
+pub(crate) type Mover = JoinHandle<Result<Moved, ClientError>>;
+
 /// The number `key` of the next line that begins with `start` and has it.
 pub(crate) fn report(guest: &mut Running, start: &str, key: &str) -> u64 {
     loop {
@@ -194,14 +197,9 @@ pub(crate) fn with_disk(dir: &Path, socket: &str, cmdline: &str) -> Running {
 }
 
 /// A move so slow that it is under way until something is done about it.
-pub(crate) fn move_slowly(
-    dir: &Path,
-    socket: &str,
-    to: &str,
-    token: &str,
-) -> JoinHandle<Result<Moved, ClientError>> {
+pub(crate) fn move_slowly(dir: &Path, socket: &str, to: &str, token: &str) -> Mover {
     let mut slow = request(to, token);
-    slow.terms.bandwidth_cap = Some(4 << 20);
+    slow.terms.bandwidth_cap = Some(1 << 20);
     let mover = mover(dir, socket, slow);
     until_progress(dir, socket, |_| true);
     mover
@@ -228,18 +226,14 @@ impl Drop for Hold {
 }
 
 /// Moves a guest, in the background.
-pub(crate) fn mover(
-    dir: &Path,
-    socket: &str,
-    request: MigrateRequest,
-) -> JoinHandle<Result<Moved, ClientError>> {
+pub(crate) fn mover(dir: &Path, socket: &str, request: MigrateRequest) -> Mover {
     let socket = dir.join(socket);
     thread::spawn(move || Client::connect(&socket).unwrap().migrate(request))
 }
 
 /// Waits for the end of a background migration, checks whether it has moved the guest, and returns its receipt.
 #[track_caller]
-pub(crate) fn receipt_of(mover: JoinHandle<Result<Moved, ClientError>>, has_moved: bool) -> Value {
+pub(crate) fn receipt_of(mover: Mover, has_moved: bool) -> Value {
     let Moved { moved, receipt, .. } = mover.join().unwrap().unwrap();
     assert_eq!(moved, has_moved, "{receipt}");
     serde_json::from_str(&receipt).unwrap()

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::io::ErrorKind;
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
@@ -18,22 +18,28 @@ const MAX_SOURCES: usize = 64;
 /// Forwards what comes to its address, and the answers. Ends when dropped.
 pub(crate) struct Relay {
     address: SocketAddr,
-    is_cut: Arc<AtomicBool>,
+    /// The bytes that still pass, in both directions together. At 0 the relay is cut.
+    allowance: Arc<AtomicUsize>,
     _thread: Background,
 }
 
 impl Relay {
     /// A relay to `target`.
     pub(crate) fn start(target: &str) -> Self {
+        Self::cut_after(target, usize::MAX)
+    }
+
+    /// A relay that cuts itself after `bytes`, so that the cut cannot come too late for a transfer that is larger.
+    pub(crate) fn cut_after(target: &str, bytes: usize) -> Self {
         let target: SocketAddr = target.parse().unwrap();
         let socket = bind();
         let address = socket.local_addr().unwrap();
-        let is_cut = Arc::new(AtomicBool::new(false));
-        let flag = is_cut.clone();
-        let _thread = Background::start(move |is_over| forward(&socket, target, &flag, is_over));
+        let allowance = Arc::new(AtomicUsize::new(bytes));
+        let left = allowance.clone();
+        let _thread = Background::start(move |is_over| forward(&socket, target, &left, is_over));
         Self {
             address,
-            is_cut,
+            allowance,
             _thread,
         }
     }
@@ -44,12 +50,16 @@ impl Relay {
 
     /// Loses all that is sent from now on.
     pub(crate) fn cut(&self) {
-        self.is_cut.store(true, Ordering::SeqCst);
+        self.allowance.store(0, Ordering::SeqCst);
+    }
+
+    pub(crate) fn is_cut(&self) -> bool {
+        self.allowance.load(Ordering::SeqCst) == 0
     }
 
     /// Forwards again.
     pub(crate) fn mend(&self) {
-        self.is_cut.store(false, Ordering::SeqCst);
+        self.allowance.store(usize::MAX, Ordering::SeqCst);
     }
 }
 
@@ -59,12 +69,17 @@ fn bind() -> UdpSocket {
     socket
 }
 
-fn forward(socket: &UdpSocket, target: SocketAddr, is_cut: &AtomicBool, is_over: &AtomicBool) {
+fn forward(socket: &UdpSocket, target: SocketAddr, allowance: &AtomicUsize, is_over: &AtomicBool) {
+    let passes = |length| {
+        let spend = |left: usize| (left > 0).then_some(left.saturating_sub(length));
+        let before = allowance.fetch_update(Ordering::SeqCst, Ordering::SeqCst, spend);
+        before.is_ok()
+    };
     // The next datagram; `None` when the relay is over.
     let next = &|socket: &UdpSocket, buffer: &mut [u8]| {
         while !is_over.load(Ordering::SeqCst) {
             match socket.recv_from(buffer) {
-                Ok(_) if is_cut.load(Ordering::SeqCst) => {}
+                Ok((length, _)) if !passes(length) => {}
                 Ok(received) => return Some(received),
                 // Nothing came, the process was stopped, or an earlier datagram found nobody.
                 Err(error) => match error.kind() {

@@ -108,7 +108,7 @@ fn the_lease_on_the_disk_goes_along_with_a_guest_that_is_moved() {
     let coming = on_disk(dir.path(), 6, Origin::Moved(MOVE), Some(5));
     let (_target, mut target, to, token) = awaiting_with(dir.path(), coming);
     assert_eq!(found(dir.path()).owner.epoch, Epoch::new(5));
-    target.prove(proof(6, Duration::from_secs(20))).unwrap();
+    target.prove(proof(6, PATIENCE)).unwrap();
     source.leave(MOVE, request(&to, &token)).unwrap();
     source.open_window().unwrap();
     parting(&mut source);
