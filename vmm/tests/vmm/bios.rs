@@ -20,10 +20,6 @@ const BIOS: &str = "/usr/share/seabios/bios-256k.bin";
 const UUID: &str = "00112233-4455-6677-8899-aabbccddeeff";
 const GRUB: &str = "/usr/lib/grub-rescue/grub-rescue-cdrom.iso";
 const IPXE: &str = "/usr/lib/ipxe/ipxe.iso";
-const MEMTEST: [&str; 2] = [
-    "/usr/lib/memtest86+/memtest86+x64.iso",
-    "/usr/lib/memtest86+/memtest86+ia32.iso",
-];
 
 /// A boot sector that waits for a key and for 10 ms, prints the key and its own last byte, and starts again. After `r` it
 /// jumps to the reset vector instead.
@@ -285,21 +281,28 @@ fn ipxe_boots_from_a_cd_and_gives_up_without_a_nic() {
     pc.expect("No more network devices");
 }
 
-#[test]
-fn memtest_passes_its_first_tests_with_64_and_32_bits() {
-    for iso in MEMTEST {
-        let Some(spec) = spec(&[("cdrom0", iso)]) else {
-            return;
-        };
-        let mut pc = Pc::start(&spec);
-        // One test can pass between two looks at the screen, so any later one counts too.
-        pc.wait_until("test 2", |pc| {
-            let text = pc.text_memory();
-            (2..10).any(|number| text.contains(&format!("#{number} ")))
-        });
+fn assert_memtest_passes_its_first_tests(iso: &str) {
+    let Some(spec) = spec(&[("cdrom0", iso)]) else {
+        return;
+    };
+    let mut pc = Pc::start(&spec);
+    // One test can pass between two looks at the screen, so any later one counts too.
+    pc.wait_until("test 2", |pc| {
         let text = pc.text_memory();
-        assert!(text.contains("Errors: 0"), "{text}");
-    }
+        (2..10).any(|number| text.contains(&format!("#{number} ")))
+    });
+    let text = pc.text_memory();
+    assert!(text.contains("Errors: 0"), "{text}");
+}
+
+#[test]
+fn memtest_passes_its_first_tests_with_64_bits() {
+    assert_memtest_passes_its_first_tests("/usr/lib/memtest86+/memtest86+x64.iso");
+}
+
+#[test]
+fn memtest_passes_its_first_tests_with_32_bits() {
+    assert_memtest_passes_its_first_tests("/usr/lib/memtest86+/memtest86+ia32.iso");
 }
 
 #[test]

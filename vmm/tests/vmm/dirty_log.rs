@@ -47,6 +47,11 @@ fn assert_the_log_is_complete(spec: &GuestSpec, tracking: DirtyTracking) {
         ram.file().read_exact_at(&mut all, offset).unwrap();
         copy.write_all_at(&all, offset).unwrap();
     }
+    // The rounds below are short, and a busy host may not run the guest in any of them.
+    guest.drain();
+    for _ in 0..2 {
+        guest.report("check id=", "written");
+    }
     let mut seen = 0;
     for _ in 0..5 {
         sleep(Duration::from_millis(60));

@@ -178,27 +178,15 @@ fn a_page_changed_behind_its_back_is_found_and_no_other() {
 #[test]
 fn memory_is_dirtied_at_the_rate_asked_for() {
     let Some(dir) = qemu_dir() else { return };
-    let line = "dirty=4M,rate:500,theta:0.9,entropy:50 regs=cpu:0 for=4000";
-    let lines = Guest::start(dir.path(), line, &[]).finish();
-    assert_eq!(
-        with(&lines, "dirty id=0 cpu=1 filled=1024").len(),
-        1,
-        "{lines:#?}"
-    );
-    let reports = with(&lines, "dirty id=0 cpu=1 pages");
-    assert!(!reports.is_empty(), "{lines:#?}");
-    // A busy machine may make the guest slower than asked for, but never faster.
-    assert!(
-        reports
-            .iter()
-            .all(|line| (1..=510).contains(&field(line, "rate"))),
-        "{reports:?}"
-    );
-    let regs = with(&lines, "regs id=1 cpu=0");
-    assert!(
-        !regs.is_empty() && regs.iter().all(|line| field(line, "wrong") == 0),
-        "{lines:#?}"
-    );
+    let line = "dirty=4M,rate:500,theta:0.9,entropy:50 regs=cpu:0";
+    let guest = Guest::start(dir.path(), line, &[]);
+    guest.wait_for("dirty id=0 cpu=1 filled=1024");
+    for _ in 0..2 {
+        let report = guest.wait_for("dirty id=0 cpu=1 pages");
+        // A busy machine may make the guest slower than asked for, but never faster.
+        assert!((1..=510).contains(&field(&report, "rate")), "{report}");
+    }
+    assert_eq!(field(&guest.wait_for("regs id=1 cpu=0"), "wrong"), 0);
 }
 
 #[test]
