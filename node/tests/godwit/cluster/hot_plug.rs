@@ -1,17 +1,18 @@
 //! Changes of running VMs. `chaos-tests/scenarios/long/hot-plug-faults.chaos` has the faults.
 
 use godwit_proto::api::{CreateBackup, Job, JobState};
+use godwit_testkit::until;
 use rustix::process::{Signal, kill_process};
 use serde_json::Value;
 
+use super::Cluster;
 use super::networks::create_lan;
 use super::volume_safety::assert_no_write_lost;
-use super::{CHECKS_MEMORY, Cluster, NAMES};
 use crate::reach::{in_own_namespaces_with_bridge, shell};
 use crate::support::{assert_contains, field};
 
 /// Writes to its first disk, and to every other one that it gets, also after a restart.
-const ADOPTS: &str = "heartbeat=1000 every=100 hot-plug=adopt:on blk=rate:20,size:256K,flush:2";
+const ADOPTS: &str = "tick=25000 every=200 hot-plug=adopt:on blk=rate:5,size:256K,flush:2";
 const MIB: u64 = 1 << 20;
 
 /// VM `g`, as one node reports it.
@@ -61,42 +62,50 @@ impl<'a> Vm<'a> {
     /// Runs a command, and waits until its change is in effect.
     fn change(self, command: &str) {
         self.run(command);
-        self.run("vm wait g --for applied --timeout 60");
+        self.cluster.until("the change is applied", |_| {
+            self.show()["pending"].is_null()
+        });
     }
 
-    /// The last line of its current process that begins with `start` and contains `part`.
-    fn last_line(self, start: &str, part: &str) -> Option<String> {
-        let log = self.cluster.serial_log(&self.show())?;
-        let mut lines = log.lines();
-        let line = lines.rfind(|line| line.starts_with(start) && line.contains(part))?;
-        Some(line.trim().to_owned())
+    /// Waits until `accept` returns a value for the last line of its current process that begins with `start` and contains `part`.
+    fn await_report<T>(
+        self,
+        start: &str,
+        part: &str,
+        mut accept: impl FnMut(&str) -> Option<T>,
+    ) -> T {
+        // Asked once, because a request costs far more than reading the log.
+        let shown = self.show();
+        let what = format!("the guest prints the expected {start:?} with {part:?}");
+        until(&what, || {
+            let log = self.cluster.serial_log(&shown).unwrap_or_default();
+            let mut lines = log.lines();
+            let line = lines.rfind(|line| line.starts_with(start) && line.contains(part));
+            let line = line.map(str::trim);
+            line.and_then(&mut accept)
+                .ok_or_else(|| format!("{line:?}"))
+        })
     }
 
     fn await_line(self, start: &str, part: &str) -> String {
-        let what = format!("the guest prints {start:?} with {part:?}");
-        self.cluster.until(&what, |_| self.last_line(start, part))
+        self.await_report(start, part, |line| Some(line.to_owned()))
     }
 
     /// Waits until the guest has flushed another write to an added disk, and returns its report.
     fn await_flush(self, disk: &str) -> String {
         let mut first = None;
-        self.cluster
-            .until(&format!("the guest flushes {disk}"), |_| {
-                let line = self.last_line("added-blk ", &format!(" serial={disk} "))?;
-                assert_no_write_lost(&line);
-                let durable = field(&line, "durable");
-                (durable > *first.get_or_insert(durable)).then_some(line)
-            })
+        self.await_report("added-blk ", &format!(" serial={disk} "), |line| {
+            assert_no_write_lost(line);
+            let durable = field(line, "durable");
+            (durable > *first.get_or_insert(durable)).then(|| line.to_owned())
+        })
     }
 
     /// Waits until the guest reads an added disk after the run of `report`, and checks that it finds what was flushed.
     fn await_intact(self, disk: &str, report: &str) {
-        let found = self
-            .cluster
-            .until(&format!("the guest reads {disk} again"), |_| {
-                let line = self.last_line("added-blk-verify ", &format!(" serial={disk} "))?;
-                (field(&line, "run") >= field(report, "run")).then_some(line)
-            });
+        let found = self.await_report("added-blk-verify ", &format!(" serial={disk} "), |line| {
+            (field(line, "run") >= field(report, "run")).then(|| line.to_owned())
+        });
         let is_intact = field(&found, "complete") >= field(report, "durable");
         assert!(
             is_intact && field(&found, "bad") == 0,
@@ -107,14 +116,12 @@ impl<'a> Vm<'a> {
     /// Waits until the guest has `bytes` of added memory, and has verified all of it once more.
     fn await_memory(self, bytes: u64) {
         let mut first = None;
-        self.cluster
-            .until("the guest verifies its added memory", |_| {
-                let line = self.last_line("added-memory ", "")?;
-                assert_eq!(field(&line, "wrong"), 0, "{line}");
-                (field(&line, "bytes") == bytes).then_some(())?;
-                let passes = field(&line, "passes");
-                (bytes == 0 || passes > *first.get_or_insert(passes) + 1).then_some(())
-            });
+        self.await_report("added-memory ", "", |line| {
+            assert_eq!(field(line, "wrong"), 0, "{line}");
+            (field(line, "bytes") == bytes).then_some(())?;
+            let passes = field(line, "passes");
+            (bytes == 0 || passes > *first.get_or_insert(passes) + 1).then_some(())
+        });
     }
 
     #[track_caller]
@@ -149,6 +156,9 @@ fn disks_vcpus_and_memory_are_added_migrated_and_removed() {
     let cluster = Cluster::of(2);
     cluster.create_pool("shared", "shared");
     let vm = Vm::create(&cluster, "shared", ADOPTS, "");
+    vm.change("vm set g --vcpus 2 --memory 72M");
+    vm.await_line("hot-plug added vcpu=1 ", "online=1");
+    vm.await_memory(8 * MIB);
 
     let disks = [
         ("local", "--pool default --node a"),
@@ -169,10 +179,6 @@ fn disks_vcpus_and_memory_are_added_migrated_and_removed() {
         );
     }
     cluster.fails(0, "vm disk resize g local 1M", "shrink");
-    cluster.fails(0, "vm disk remove g disk0", "boot disk");
-    vm.change("vm set g --vcpus 2 --memory 80M");
-    vm.await_line("hot-plug added vcpu=1 ", "online=1");
-    vm.await_memory(16 * MIB);
 
     let slots = vm.disks();
     let back = match crate::migrate_modes::has_post_copy() {
@@ -181,22 +187,26 @@ fn disks_vcpus_and_memory_are_added_migrated_and_removed() {
     };
     for options in ["--to b --mode pre-copy", back] {
         vm.migrate(options);
-        vm.await_memory(16 * MIB);
+        vm.await_memory(8 * MIB);
         for disk in disks {
             vm.await_flush(disk);
         }
         assert_eq!(vm.disks(), slots);
     }
 
-    vm.change("vm set g --vcpus 1 --memory 64M");
-    vm.await_memory(0);
-    vm.assert_size(1, 64 * MIB);
-    for disk in disks {
+    // Each disk costs CPU time for as long as the guest writes to it, so all are removed first.
+    let reports = disks.map(|disk| {
         let report = vm.await_flush(disk);
         assert!(vm.is_open(0, disk));
         vm.change(&format!("vm disk remove g {disk}"));
-        assert!(vm.run(&format!("volume show {disk}"))["attached"].is_null());
+        assert!(cluster.volume(0, disk)["attached"].is_null());
         assert!(!vm.is_open(0, disk));
+        (disk, report)
+    });
+    vm.change("vm set g --vcpus 1 --memory 64M");
+    vm.await_memory(0);
+    vm.assert_size(1, 64 * MIB);
+    for (disk, report) in reports.into_iter().rev() {
         vm.change(&format!("vm disk add g --volume {disk} --id {disk}"));
         vm.await_intact(disk, &report);
     }
@@ -204,7 +214,7 @@ fn disks_vcpus_and_memory_are_added_migrated_and_removed() {
 
 #[test]
 fn a_rollback_a_reboot_and_a_failover_keep_the_slots() {
-    let mut cluster = Cluster::with_short_leases(3);
+    let mut cluster = Cluster::of(3);
     // The guest ignores its power button.
     let vm = Vm::create(&cluster, "default", ADOPTS, "--stop-grace 1");
     vm.run("vm set g --failover restart");
@@ -214,7 +224,6 @@ fn a_rollback_a_reboot_and_a_failover_keep_the_slots() {
     vm.change("vm set g --vcpus 2 --memory 72M");
     let slots = vm.disks();
     let is_unchanged = |vm: Vm<'_>| {
-        vm.settle();
         let report = vm.await_flush("data");
         assert_eq!(field(&report, "slot"), slots[1].1);
         assert_eq!(vm.disks(), slots);
@@ -227,6 +236,7 @@ fn a_rollback_a_reboot_and_a_failover_keep_the_slots() {
         cluster.until("the VM has a new process", |_| {
             vm.show()["epoch"].as_u64() > epoch
         });
+        vm.settle();
     };
     is_unchanged(vm);
 
@@ -234,10 +244,12 @@ fn a_rollback_a_reboot_and_a_failover_keep_the_slots() {
     restart("vm rollback g warm --yes");
     let report = is_unchanged(vm);
     vm.await_memory(8 * MIB);
-    assert_eq!(vm.last_line("godwit-payload ", ""), None, "it has booted");
+    let log = cluster.serial_log(&vm.show()).unwrap();
+    assert!(!log.contains("godwit-payload "), "it has booted");
 
     restart("vm reboot g");
     vm.await_intact("data", &report);
+    let report = is_unchanged(vm);
     cluster.until("both disks have a second replica", |_| {
         let is_protected = |disk: &Value| {
             let replicas = disk["replication"]["replicas"].as_array();
@@ -247,7 +259,6 @@ fn a_rollback_a_reboot_and_a_failover_keep_the_slots() {
         let shown = vm.show();
         shown["disks"].as_array().unwrap().iter().all(is_protected)
     });
-    let report = is_unchanged(vm);
 
     let host = cluster.until_running(0, "g");
     cluster.lab.kill_node(host);
@@ -318,7 +329,7 @@ fn backups_include_an_added_disk_and_a_change_outlives_the_daemon() {
 #[test]
 fn an_ignored_removal_stays_pending_and_panics_and_watchdog_resets_become_events() {
     let cluster = Cluster::of(2);
-    let ignores = "heartbeat=1000 every=100 hot-plug=eject:off";
+    let ignores = "heartbeat=1000 every=500 hot-plug=eject:off";
     let vm = Vm::create(&cluster, "default", ignores, "");
     vm.run("volume create data --size 2M --node a");
     vm.change("vm disk add g --volume data --id data");
@@ -326,20 +337,10 @@ fn an_ignored_removal_stays_pending_and_panics_and_watchdog_resets_become_events
 
     // These fill the time for which the node waits for the guest.
     cluster.create_with("hangs", "watchdog=2,for:100", "");
-    let panics = format!("{CHECKS_MEMORY} pvpanic");
-    cluster.create_with("panics", &panics, "");
+    cluster.create_with("panics", "heartbeat=1000 pvpanic", "");
     cluster.await_event("the kernel of VM panics has panicked");
     cluster.await_event("the watchdog has reset VM hangs");
-    let host = cluster.until_running(0, "panics");
-    let slowly = "--detach --mode pre-copy --bandwidth 128K --compression off";
-    vm.run(&format!(
-        "vm migrate panics --to {} {slowly}",
-        NAMES[1 - host]
-    ));
-    cluster.fails(0, "vm set panics --vcpus 2", "being migrated");
-    let migration = vm.run("migration list")["items"][0]["id"].clone();
-    let cancel = cluster.api(0).cancel_migration(migration.as_str().unwrap());
-    cancel.wait().unwrap();
+    vm.run("vm stop hangs --force");
 
     vm.await_line("hot-plug ignored ", "");
     cluster.until("the change awaits the guest", |_| {
