@@ -63,14 +63,13 @@ fn without_a_majority_no_machine_is_admitted_and_its_token_stays_good() {
     let refused = cluster.join(new, &token);
     refused.assert_ended(71, "the token is still valid");
     cluster.start(1);
-    let id = cluster.until("it is admitted", |cluster| {
-        let joined = cluster.join(new, &token);
-        let machines = cluster.not_joined(0);
-        (joined.code == 0).then(|| {
-            // It is one machine, however often it asked.
-            assert_eq!(machines.len(), 1, "{machines:?}");
-            machines[0]["id"].as_str().unwrap().to_owned()
-        })
-    });
+    cluster.until_quorum(0);
+    cluster.join(new, &token).assert_success();
+    // A read makes the node apply the admission, if it does not lead.
+    cluster.until_quorum(0);
+    // It is one machine, although it has asked twice.
+    let machines = cluster.not_joined(0);
+    assert_eq!(machines.len(), 1, "{machines:?}");
+    let id = machines[0]["id"].as_str().unwrap();
     cluster.run(1, &format!("node remove {id}"));
 }

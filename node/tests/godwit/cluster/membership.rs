@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use godwit_client::EventFilter;
+use godwit_control_plane::voters::{MAX_VOTERS, SPARES};
 use godwit_peers::identity::Credentials;
 use godwit_peers::peers::Peers;
 use godwit_proto::cluster::{
@@ -26,7 +27,8 @@ use godwit_testkit::{observed, stays_true};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use super::{CHECKS_MEMORY, Cluster, NAMES, Node, create_command, index_of};
+use super::sites::Site;
+use super::{Cluster, HEARTBEAT, NAMES, Node, create_command, index_of};
 use crate::support::{Ran, assert_contains_all, cli, free_address, ran, succeed, words};
 
 /// The number by which commands end that a node gives which is no member.
@@ -82,8 +84,12 @@ fn a_node_that_was_removed_while_it_stood_still_gives_up_its_guests_and_does_not
         assert!(said.stderr.contains("cluster join"), "{}", said.stderr);
     }
     assert_eq!(cluster.ask(old, "vm list --stale").code, Some(0));
-    // Also after it was started anew.
-    for _ in 0..2 {
+    for is_restarted in [false, true] {
+        if is_restarted {
+            cluster.kill(old);
+            std::fs::write(cluster.lab.log(old), "").unwrap();
+            cluster.start(old);
+        }
         let told = |cluster: &Cluster| {
             let log = cluster.log(old);
             log.matches("this node was removed from the cluster")
@@ -95,9 +101,6 @@ fn a_node_that_was_removed_while_it_stood_still_gives_up_its_guests_and_does_not
         });
         let nodes = cluster.answered(ask, "node list").document;
         assert_eq!(nodes["items"].as_array().unwrap().len(), 2, "{nodes:#}");
-        cluster.kill(old);
-        std::fs::write(cluster.lab.log(old), "").unwrap();
-        cluster.start(old);
     }
     cluster.until("one of the two that are left votes", |cluster| {
         cluster.voters(ask).len() == 1
@@ -224,13 +227,12 @@ fn the_place_of_a_voter_that_is_lost_is_taken_by_a_node_that_is_there() {
 
 #[test]
 fn a_node_speaks_for_nobody_but_itself() {
-    let cluster = Cluster::of(3);
-    cluster.create(0, "web", "never");
-    let home = cluster.until_running(0, "web");
-    let leader = cluster.leader(0);
-    // Neither the leader, which may say more, nor the guest's node.
-    let liar = (0..3).find(|node| ![leader, home].contains(node)).unwrap();
-    let stolen = Stolen::new(&cluster, liar, leader);
+    // Only one of two nodes votes, so the leader cannot change.
+    let cluster = Cluster::of(2);
+    let home = cluster.leader(0);
+    cluster.create_with("web", HEARTBEAT, &format!("--node {}", NAMES[home]));
+    cluster.until_running(0, "web");
+    let stolen = Stolen::new(&cluster, 1 - home, home);
     let victim = cluster.credentials_of(home);
     let guest = cluster.vm(0, "web");
     let id = guest["id"].as_str().unwrap();
@@ -319,28 +321,36 @@ fn a_machine_that_was_admitted_and_never_joined_neither_leads_nor_reads_the_log(
 
 #[test]
 fn the_certificate_of_a_node_that_was_removed_opens_nothing() {
-    let mut cluster = Cluster::of(3);
-    let leader = cluster.leader(0);
-    let gone = (leader + 1) % 3;
-    let other = (leader + 2) % 3;
-    let stolen = Stolen::new(&cluster, gone, leader);
+    // Proposals go to the leader, which cannot change while it is the only voter.
+    let mut cluster = Cluster::of(2);
+    let (first, gone) = (0, 1);
+    let stolen = Stolen::new(&cluster, gone, first);
     // As a member it may.
     let cordon = propose(Command::Node(NodeCommand::Cordon {
-        node: cluster.credentials_of(other).node,
+        node: cluster.credentials_of(first).node,
         reason: "stolen".into(),
         use_reserve: false,
     }));
     let done = stolen.ask(&cordon);
     assert!(matches!(done, PeerResponse::Proposed(_)), "{done:?}");
-    the_time_of_what_happens_is_the_leaders(&cluster, leader);
+    the_time_of_what_happens_is_the_leaders(&cluster, first);
     drop(stolen);
+    let third = cluster.add(Site::shared());
+    cluster.lab.join(third).unwrap();
     cluster.kill(gone);
-    cluster.remove(leader, gone, "--force");
-    cluster.until("it does not vote any more", |cluster| {
-        let voters = [leader, other].map(|ask| cluster.voters(ask));
-        let is_out = |voters: &BTreeSet<_>| voters.len() == 1 && !voters.contains(NAMES[gone]);
-        voters.iter().all(is_out)
+    cluster.remove(first, gone, "--force");
+    let (leader, other) = cluster.until("another node votes and leads alone", |cluster| {
+        let statuses = [first, third].map(|ask| cluster.status(ask));
+        let mut roles = [(first, third), (third, first)].into_iter();
+        roles.find(|&(leader, _)| {
+            statuses.iter().all(|status| {
+                status["leader"]["name"] == NAMES[leader]
+                    && names_in(&status["voters"]).iter().eq([NAMES[leader]])
+            })
+        })
     });
+    // A read makes the follower apply the removal.
+    cluster.until_quorum(other);
     for at in [leader, other] {
         let stolen = Stolen::new(&cluster, gone, at);
         let vote = |committed| Vote {
@@ -395,7 +405,7 @@ fn the_certificate_of_a_node_that_was_removed_opens_nothing() {
             assert!(matches!(answer, PeerResponse::NotLeader(_)), "{answer:?}");
         }
     }
-    cluster.run(leader, &format!("node uncordon {}", NAMES[other]));
+    cluster.run(leader, &format!("node uncordon {}", NAMES[first]));
     let status = cluster.status(leader);
     assert!(status["term"].as_u64().unwrap() < 1 << 20, "{status:#}");
 }
@@ -520,7 +530,7 @@ fn a_daemon_that_is_killed_while_its_node_leaves_goes_on_and_one_that_is_uncordo
 #[test]
 fn every_voter_lets_machines_in_also_one_that_lost_its_files_once_its_old_node_is_removed() {
     use std::os::unix::fs::PermissionsExt;
-    let mut cluster = Cluster::with_short_leases(3);
+    let mut cluster = Cluster::of(3);
     let key = |cluster: &Cluster, index: usize| {
         let dir = cluster.nodes[index].dir.join("identity");
         std::fs::metadata(dir.join("authority.key")).ok()
@@ -537,13 +547,16 @@ fn every_voter_lets_machines_in_also_one_that_lost_its_files_once_its_old_node_i
     let dir = cluster.nodes[0].dir.clone();
     std::fs::remove_dir_all(&dir).unwrap();
     let token = cluster.token_of(1).unwrap();
+    cluster.until_quorum(1);
     let refused = cluster.join(0, &token);
     refused.assert_ended(61, "node remove --force");
     cluster.remove(2, 0, "--force");
-    // The token was not used up.
-    cluster.until("the machine is let in", |cluster| {
-        cluster.join(0, &token).code == 0
+    cluster.until("the old node has lost its vote", |cluster| {
+        cluster.voters(1).len() == 1
     });
+    cluster.until_quorum(1);
+    // The token was not used up.
+    cluster.join(0, &token).assert_success();
     cluster.start(0);
     cluster.until("all vote again", |cluster| cluster.voters(1).len() == 3);
     cluster.until("it has the key again", |cluster| key(cluster, 0));
@@ -553,10 +566,13 @@ fn every_voter_lets_machines_in_also_one_that_lost_its_files_once_its_old_node_i
 #[test]
 fn a_node_to_which_the_leader_does_not_write_reads_writes_and_runs_guests_like_any_other() {
     let mut cluster = Cluster::of(NAMES.len());
-    let status = cluster.run(0, "cluster status");
-    let members = &names_in(&status["voters"]) | &names_in(&status["learners"]);
+    let members = cluster.until("the leader has added all learners", |cluster| {
+        let status = cluster.status(0);
+        let members = &names_in(&status["voters"]) | &names_in(&status["learners"]);
+        (members.len() == MAX_VOTERS + SPARES).then_some(members)
+    });
     let reader = NAMES.iter().position(|name| !members.contains(*name));
-    let reader = reader.unwrap_or_else(|| panic!("all are members: {status}"));
+    let reader = reader.unwrap();
     // What was written is read at once, there and elsewhere.
     cluster.run(reader, &format!("node cordon {}", NAMES[0]));
     for ask in [0, reader] {
@@ -564,17 +580,24 @@ fn a_node_to_which_the_leader_does_not_write_reads_writes_and_runs_guests_like_a
         assert!(node["scheduling"]["cordoned"].is_object(), "{node}");
     }
     let there = format!("--node {}", NAMES[reader]);
-    cluster.run(reader, &create_command("there", CHECKS_MEMORY, &there));
+    cluster.run(reader, &create_command("there", HEARTBEAT, &there));
     cluster.until_running_on(reader, "there", |node| node == reader);
     // Also when another node leads, and when it was started again.
     let leader = cluster.leader(reader);
     cluster.kill(leader);
     cluster.run(reader, &format!("node cordon {}", NAMES[reader]));
     cluster.restart(reader);
+    cluster.until_ready(reader);
     cluster.run(reader, &format!("node uncordon {}", NAMES[reader]));
     assert_eq!(cluster.runs_on(reader, "there"), Some(reader));
     // It knows how a guest is to leave it, though it is told to send it before it hears of the migration.
-    let away = cluster.run(reader, "vm migrate there --mode post-copy");
+    // The scheduler could choose the killed leader, which still holds its lease.
+    let target = (1..NAMES.len()).find(|node| ![leader, reader].contains(node));
+    let migrate = format!(
+        "vm migrate there --mode post-copy --to {}",
+        NAMES[target.unwrap()]
+    );
+    let away = cluster.run(reader, &migrate);
     let list = cluster.run(reader, "migration list");
     let receipt = cluster.receipt(reader, &list["items"][0]);
     assert_eq!(receipt["mode"], "post-copy", "{away:#} {receipt:#}");
