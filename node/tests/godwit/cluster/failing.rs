@@ -2,7 +2,7 @@
 
 use std::path::Path;
 use std::process::Stdio;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::Duration;
 
@@ -11,9 +11,9 @@ use godwit_proto::process::GuestState;
 use godwit_testkit::{Load, claim, observed, stays_true};
 use rustix::process::Signal;
 
-use super::{Cluster, NAMES};
+use super::{Cluster, HEARTBEAT, NAMES, index_of};
 use crate::moving::Hold;
-use crate::support::{PATIENCE, cli, free_address, ran};
+use crate::support::{Background, PATIENCE, cli, free_address, ran};
 
 /// Asks a daemon how its cluster is, as monitoring does; fails when it does not answer.
 fn ask_status(socket: &Path) {
@@ -26,24 +26,26 @@ fn ask_status(socket: &Path) {
 fn a_daemon_that_is_asked_without_pause_answers_while_leaders_change() {
     claim(Load::BUSY);
     let cluster = Cluster::of(3);
-    let is_over = AtomicBool::new(false);
-    thread::scope(|scope| {
-        for index in [0, 1, 2].repeat(3) {
-            let (socket, is_over) = (cluster.socket(index), &is_over);
-            scope.spawn(move || {
-                while !is_over.load(Ordering::Relaxed) {
-                    ask_status(&socket);
-                }
-            });
-        }
-        for index in [0, 1, 2].repeat(4) {
-            cluster.signal(index, Signal::STOP);
-            thread::sleep(Duration::from_millis(450));
-            cluster.signal(index, Signal::CONT);
-            thread::sleep(Duration::from_millis(200));
-        }
-        is_over.store(true, Ordering::Relaxed);
+    let monitors = [0, 1, 2, 0, 1, 2, 0, 1, 2].map(|index| {
+        let socket = cluster.socket(index);
+        Background::start(move |is_over| {
+            while !is_over.load(Ordering::Relaxed) {
+                ask_status(&socket);
+            }
+        })
     });
+    let mut leader = cluster.leader(0);
+    for _ in 0..4 {
+        let old = leader;
+        cluster.signal(old, Signal::STOP);
+        leader = cluster.until("another node leads", |cluster| {
+            let status = cluster.status((old + 1) % 3);
+            index_of(&status["leader"]["name"]).filter(|new| *new != old)
+        });
+        cluster.signal(old, Signal::CONT);
+        cluster.until_quorum(old);
+    }
+    monitors.into_iter().for_each(Background::end);
 }
 
 #[test]
@@ -56,10 +58,13 @@ fn a_node_whose_daemon_stands_still_stops_its_guest_before_another_one_starts_it
     cluster.signal(old, Signal::STOP);
     let new = cluster.until_running_on(ask, "ha", |node| node != old);
     assert_eq!(cluster.processes(old), [GuestState::Paused]);
-    assert_eq!(cluster.processes(new), [GuestState::Running]);
+    // With one voter stopped, a slow renewal also pauses the new process for a moment.
+    cluster.until("the new process runs", |cluster| {
+        cluster.processes(new) == [GuestState::Running]
+    });
     cluster.signal(old, Signal::CONT);
     cluster.until_no_guest_on(old);
-    assert_eq!(cluster.runs_on(ask, "ha"), Some(new));
+    assert_eq!(cluster.until_running(ask, "ha"), new);
 }
 
 #[test]
@@ -87,15 +92,9 @@ fn a_guest_that_does_not_start_is_tried_on_every_node_and_runs_once_it_can() {
 #[test]
 fn without_a_majority_nothing_is_written_and_only_guests_that_could_be_started_elsewhere_stop() {
     let mut cluster = Cluster::with_short_leases(3);
-    cluster.create(0, "stays", "never");
-    let home = cluster.until_running(0, "stays");
-    let others = [(home + 1) % 3, (home + 2) % 3];
-    // The other guest is moved to the same node.
-    cluster.create(home, "ha", "restart");
-    let at = cluster.until_running(home, "ha");
-    if at != home {
-        cluster.migrate(home, "ha", home);
-    }
+    let (home, others) = (0, [1, 2]);
+    cluster.create_with("stays", HEARTBEAT, "--failover never --node a");
+    cluster.create_with("ha", HEARTBEAT, "--failover restart --node a");
     cluster.until("both run here", |cluster| {
         cluster.processes(home) == [GuestState::Running; 2]
     });
@@ -139,7 +138,8 @@ fn without_a_majority_nothing_is_written_and_only_guests_that_could_be_started_e
 #[test]
 fn writes_go_on_when_the_leader_is_killed() {
     let mut cluster = Cluster::of(3);
-    for _ in 0..3 {
+    // The second election needs the vote of the restarted node.
+    for _ in 0..2 {
         let leader = cluster.leader(0);
         let ask = (leader + 1) % 3;
         cluster.kill(leader);

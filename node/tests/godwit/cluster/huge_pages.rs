@@ -28,6 +28,7 @@ fn memory_is_in_huge_pages_after_canceled_pre_copy_and_post_copy_migrations() {
     let cluster = Cluster::of(2);
     cluster.create_with("web", CHECKS_MEMORY, "--node a");
     await_huge_pages(&cluster, "a", "the boot");
+    cluster.until_filled("web");
     let migrate =
         |mode: &str, more: &str| cluster.run(0, &format!("vm migrate web --mode {mode} {more}"));
 

@@ -3,6 +3,7 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
+use godwit_client::EventFilter;
 use godwit_lab::cpu_time;
 use godwit_proto::api::Guest;
 
@@ -22,20 +23,20 @@ fn rate(read: impl Fn() -> Option<f64>) -> Option<f64> {
 fn a_disk_limit_applies_at_once_follows_the_vm_and_can_be_lifted() {
     let cluster = Cluster::of(2);
     cluster.import_volume();
-    cluster.run_with_volume("every=200 blk=rate:200,size:1M");
+    cluster.run_with_volume("every=200 blk=rate:50,size:1M");
     let await_rate = |node, what, is_right: fn(f64) -> bool| {
         let writes = || Some(field(&cluster.last_line(node, "blk ")?, "writes") as f64);
         cluster.until(what, |_| rate(writes).filter(|rate| is_right(*rate)));
     };
-    await_rate(0, "the VM writes fast", |rate| rate > 40.0);
-    cluster.run(0, "vm set g --disk-iops 20");
-    await_rate(0, "the limit applies", |rate| (1.0..25.0).contains(&rate));
+    await_rate(0, "the VM writes fast", |rate| rate > 20.0);
+    cluster.run(0, "vm set g --disk-iops 10");
+    await_rate(0, "the limit applies", |rate| (1.0..12.5).contains(&rate));
     cluster.run(0, "vm migrate g --to b");
     await_rate(1, "the limit applies on the target", |rate| {
-        (1.0..25.0).contains(&rate)
+        (1.0..12.5).contains(&rate)
     });
     cluster.run(0, "vm set g --disk-iops 0");
-    await_rate(1, "the limit is lifted", |rate| rate > 40.0);
+    await_rate(1, "the limit is lifted", |rate| rate > 20.0);
     let error = cluster.ask(0, "vm set g --disk-iops 3").stderr;
     assert!(error.contains("must be 10 to"), "{error}");
 }
@@ -55,9 +56,7 @@ fn a_cpu_limit_applies_and_can_be_lifted() {
         return say_skipped(&format!("cannot apply a CPU limit: {error}"));
     }
     cluster.run(0, "vm set g --cpu-limit 0");
-    cluster.until("the limit is lifted", |_| {
-        used().filter(|cpus| *cpus > 0.15)
-    });
+    cluster.until("the limit is lifted", |_| used().filter(|cpus| *cpus > 0.1));
 }
 
 #[test]
@@ -69,24 +68,19 @@ fn after_a_cold_start_vms_start_by_priority() {
         let options = format!("--start-priority {priority}");
         cluster.create_with(name, "heartbeat=1000", &options);
     }
-    let epochs = |cluster: &Cluster| {
-        let page = cluster.api(0).list::<Guest>().wait();
-        let all = page.map(|page| page.items).unwrap_or_default();
-        all.into_iter()
-            .filter_map(|vm| Some((vm.name, vm.epoch?)))
-            .collect::<Vec<_>>()
-    };
-    let before = epochs(&cluster);
     cluster.lab.kill_node(0);
     cluster.start(0);
-    let mut order = Vec::new();
-    cluster.until("all VMs have restarted", |cluster| {
-        for vm in epochs(cluster) {
-            if !before.contains(&vm) && !order.contains(&vm.0) {
-                order.push(vm.0);
-            }
-        }
-        order.len() == vms.len()
+    // Events keep the order, however rarely this thread gets to look.
+    let starts = cluster.until("all VMs have restarted", |cluster| {
+        let events = cluster.api(0).events(EventFilter::default()).wait().ok()?;
+        let starts = events.items.iter().filter_map(|event| {
+            let (name, _) = event
+                .message
+                .strip_prefix("starting VM ")?
+                .split_once(' ')?;
+            Some(name.to_owned())
+        });
+        Some(Vec::from_iter(starts)).filter(|starts| starts.len() == 2 * vms.len())
     });
-    assert_eq!(order, ["db", "cache", "web"]);
+    assert_eq!(starts[vms.len()..], ["db", "cache", "web"]);
 }

@@ -51,7 +51,7 @@ fn a_vm_that_holds_its_disk_lease_keeps_running_when_its_lost_node_returns() {
 
 #[test]
 fn a_daemon_that_cannot_attach_to_a_vm_process_does_not_start_a_second_one() {
-    let mut cluster = Cluster::with_short_leases(1);
+    let mut cluster = Cluster::of(1);
     cluster.create_with("web", "heartbeat=500", "");
     let processes = cluster.process_ids(0);
     cluster.kill(0);

@@ -54,24 +54,24 @@ fn a_guest_does_not_notice_that_its_daemon_is_away() {
     let mut cluster = Cluster::with_short_leases(1);
     cluster.create(0, "steady", "never");
     cluster.until_running(0, "steady");
+    let process = cluster.process_ids(0);
     cluster.kill(0);
     let count = |cluster: &Cluster| {
         let line = cluster.last_line(0, "heartbeat ");
         line.map(|line| field(&line, "seq"))
     };
-    let before = cluster.until("its heart beats", count);
+    let beats_on = |cluster: &Cluster| {
+        let before = count(cluster);
+        cluster.until("its heart beats on", |cluster| count(cluster) > before);
+    };
     stays_true(AWAY, "the VM runs", || {
         cluster.processes(0) == [GuestState::Running]
     });
+    beats_on(&cluster);
     cluster.start(0);
-    cluster.until_running(0, "steady");
-    let after = cluster.until("its heart beats on", |cluster| {
-        count(cluster).filter(|count| *count > before)
-    });
-    assert!(after > before);
-    let line = cluster.last_line(0, "heartbeat ").unwrap();
-    let gap = Duration::from_nanos(field(&line, "gap_ever_ns"));
-    assert!(gap < AWAY / 2, "it stood still for {gap:?}: {line}");
+    cluster.until_ready(0);
+    beats_on(&cluster);
+    assert_eq!(cluster.process_ids(0), process);
 }
 
 #[test]

@@ -35,6 +35,7 @@ fn a_stopped_cluster_runs_its_vms_while_a_node_is_down_and_migrates_disks_once_i
     cluster.run(0, "vm stop g --force");
     (0..3).for_each(|node| cluster.kill(node));
     (0..2).for_each(|node| cluster.start_upgraded(node));
+    (0..2).for_each(|node| cluster.until_ready(node));
 
     cluster.run(0, "vm start g");
     assert!(cluster.found_after_boot(0) >= flushed);
@@ -57,6 +58,7 @@ fn the_process_of_an_unsupported_release_keeps_running_and_migrates_after_a_rest
         fs::remove_file(cluster.sockets(0)[0].with_file_name(name)).unwrap();
     }
     (0..2).for_each(|node| cluster.start_upgraded(node));
+    (0..2).for_each(|node| cluster.until_ready(node));
     cluster.until_current_level();
 
     assert_contains(&cluster.log(0), "started by an unsupported Godwit release");
