@@ -16,8 +16,8 @@ use super::{Cluster, Leases, NAMES};
 use crate::reach::in_own_namespaces_with_bridge;
 
 const CLIENTS: usize = 6;
-/// How long things go wrong in an ordinary run.
-const SECONDS: u64 = 10;
+/// How long things go wrong in an ordinary run. `control-plane/raft/src/tests/simulated` checks many more faults in virtual time.
+const SECONDS: u64 = 6;
 /// A run on a machine that is busy goes on until so much was asked, for a while.
 const CALLS: usize = 200;
 const AT_MOST: Duration = Duration::from_secs(90);
@@ -92,6 +92,7 @@ fn run(cluster: &mut Cluster, faults: &[Fault], seed: u64) -> [Seen; PLACES.len(
         }
         thread::sleep(Duration::from_millis(500));
         while begin.elapsed() < Duration::from_secs(seconds)
+            || struck < faults.len()
             || (clients.calls() < CALLS && begin.elapsed() < AT_MOST)
         {
             strike(cluster, faults[struck % faults.len()], &mut random);

@@ -24,10 +24,13 @@ fn install(from: &str, path: &Path) {
 }
 
 impl Cluster {
-    /// Nodes that run a copy of `binary` in `dir`, and the path of that copy.
+    /// Nodes that run `binary` from `dir`, and its path there.
     fn installed(binary: &str, count: usize, dir: &Path) -> (Self, PathBuf) {
         let program = dir.join("godwit");
-        install(binary, &program);
+        // Writing a copy of some 200 MB delays the `fsync` calls of all other tests.
+        if fs::hard_link(binary, &program).is_err() {
+            install(binary, &program);
+        }
         let mut cluster = Self::unformed(Leases::Default, Site::several(count));
         (0..count).for_each(|node| cluster.lab.set_command(node, vec![program.clone().into()]));
         cluster.lab.form().unwrap();

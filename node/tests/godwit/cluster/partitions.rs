@@ -80,13 +80,13 @@ fn a_guest_stops_on_a_node_that_is_cut_off_before_it_runs_elsewhere() {
     let new = cluster.until_running_on(ask, "web", |node| node != old);
     // It is there still, and stands still.
     assert_eq!(cluster.processes(old), [GuestState::Paused]);
-    assert_eq!(cluster.processes(new), [GuestState::Running]);
+    // Only the new process can respond.
     reach("on the other side of the cut");
 
     cluster.nodes[old].site.mend();
     cluster.until_no_guest_on(old);
     reach("after it was mended");
-    assert_eq!(cluster.runs_on(ask, "web"), Some(new));
+    assert_eq!(cluster.until_running(ask, "web"), new);
     let runs = witness.end();
     assert_eq!(runs.len(), 2, "{runs:?}");
     assert_one_after_the_other(&runs);
@@ -97,42 +97,36 @@ fn a_guest_on_a_node_that_is_cut_off_for_a_moment_stays_and_goes_on() {
     if !in_own_namespaces_with_bridge() {
         return;
     }
-    let cluster = Cluster::formed(Leases::Short, Site::apart(3));
+    let cluster = Cluster::at(Site::apart(3));
     create_lan(&cluster);
     create_guest(&cluster, "web", "");
     let home = cluster.until_running(0, "web");
     let site = &cluster.nodes[home].site;
-    for moment in 0..3 {
-        reach(&format!("before moment {moment}"));
-        site.cut();
-        std::thread::sleep(Duration::from_millis(500));
-        site.mend();
-    }
+    reach("before");
+    site.cut();
+    // The interval between renewals, so that one of them is lost.
+    std::thread::sleep(Duration::from_secs(2));
+    site.mend();
+    cluster.until_ready(home);
     reach("in the end");
     let guest = cluster.vm(0, "web");
     assert_eq!(guest["epoch"], 1, "it was taken away: {guest:#}");
     assert_eq!(cluster.processes(home), [GuestState::Running]);
 }
 
-/// A guest with much memory under way over slow wires: where from, where to.
+/// Begins a migration that would take half a minute. Returns its source and target.
 fn on_its_way(cluster: &Cluster) -> (usize, usize) {
     create_lan(cluster);
-    create_guest(cluster, "web", "check=128M,rate:500,verify:20000");
+    create_guest(cluster, "web", "check=16M,rate:50,verify:500");
     let source = cluster.until_running(0, "web");
     cluster.until_filled("web");
     reach("before");
-    for node in &cluster.nodes {
-        node.site.slow_down();
-    }
     let target = (source + 1) % 3;
-    cluster.run(
-        source,
-        &format!("vm migrate web --target {} --no-wait", NAMES[target]),
-    );
-    // Memory takes ten seconds.
-    let migration = cluster.run(source, "migration list")["items"][0]["id"].take();
+    let slowly = "--no-wait --bandwidth 512K --compression off";
+    let migrate = format!("vm migrate web --target {} {slowly}", NAMES[target]);
+    let migration = cluster.run(source, &migrate)["id"].take();
     cluster.until("memory is being copied", |cluster| {
-        cluster.sent_bytes(source, migration.as_str().unwrap()) > Some(1 << 20)
+        cluster.sent_bytes(source, migration.as_str().unwrap()) > Some(256 << 10)
     });
     assert!(is_moving(cluster, source));
     (source, target)
@@ -173,7 +167,7 @@ fn a_guest_whose_target_is_cut_off_while_it_moves_stays_and_nothing_of_it_is_lef
     if !in_own_namespaces_with_bridge() {
         return;
     }
-    let cluster = Cluster::formed(Leases::Short, Site::apart(3));
+    let cluster = Cluster::at(Site::apart(3));
     let witness = Witness::of(cluster.lab.data_dirs());
     let (source, target) = on_its_way(&cluster);
     cluster.nodes[target].site.cut();

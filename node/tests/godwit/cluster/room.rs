@@ -4,24 +4,27 @@ use std::thread;
 
 use super::Cluster;
 
-/// What each of three nodes has for guests.
-const VCPUS: u64 = 4;
-/// Guests of one vCPU, more than there is room for when a node is lost.
-const GUESTS: usize = 11;
-/// What each does: next to nothing, so that two processors of the host run all of them in software, too.
+/// What each VM does: next to nothing, so that two processors of the host run all of them in software, too.
 const IDLES: &str = "heartbeat=1000 tick=100000";
 
 #[test]
 fn of_many_starts_at_once_only_those_are_accepted_that_leave_room_for_a_node_loss() {
-    let mut cluster = Cluster::with_short_leases(3);
+    let mut cluster = Cluster::of(3);
     let node = cluster.run(0, "node show a");
-    let permille = (VCPUS * 1000).div_ceil(node["cpus"].as_u64().unwrap());
+    let cpus = node["cpus"].as_u64().unwrap() as usize;
+    // What each node has for VMs of one vCPU. The lowest overcommit ratio is 0.1.
+    let vcpus = cpus.div_ceil(10).max(2);
+    // Two nodes can run so many.
+    let (accepted, excess) = (2 * vcpus, 3);
+    let permille = (vcpus * 1000).div_ceil(cpus);
     let ratio = (permille as f64 / 1e3).to_string();
     let settings = format!("cluster settings --cpu-overcommit {ratio}");
     let kept = cluster.run(1, &format!("{settings} --keep-room-for-node-loss on"));
     assert_eq!(kept["keep_room_for_node_loss"], true, "{kept:#}");
 
-    let names: Vec<String> = (0..GUESTS).map(|number| format!("web-{number}")).collect();
+    let names: Vec<String> = (0..accepted + excess)
+        .map(|number| format!("web-{number}"))
+        .collect();
     for name in &names {
         let create = format!("vm create {name} --memory 32M --no-start --failover restart");
         cluster.run(0, &format!("{create} --cmdline '{IDLES}'"));
@@ -42,13 +45,7 @@ fn of_many_starts_at_once_only_those_are_accepted_that_leave_room_for_a_node_los
             .collect()
     });
     let count = |code| codes.iter().filter(|found| **found == Some(code)).count();
-    // Two nodes can run so many.
-    let accepted = 2 * VCPUS as usize;
-    assert_eq!(
-        (count(0), count(79)),
-        (accepted, GUESTS - accepted),
-        "{codes:?}"
-    );
+    assert_eq!((count(0), count(79)), (accepted, excess), "{codes:?}");
     let status = cluster.run(2, "cluster status");
     assert_eq!(status["survival"]["survives_loss"], true, "{status:#}");
     let refused = cluster.refused(0, "node drain c", 79);
@@ -66,11 +63,10 @@ fn of_many_starts_at_once_only_those_are_accepted_that_leave_room_for_a_node_los
     let lost = cluster.until_running(0, started[0]);
     let left = (lost + 1) % 3;
     cluster.kill(lost);
+    cluster.until_lost(left, lost);
     cluster.until("all guests run on the nodes that are left", |cluster| {
         let is_elsewhere =
             |name: &&String| cluster.runs_on(left, name).is_some_and(|at| at != lost);
         started.iter().all(is_elsewhere)
     });
-    let shown = cluster.node(left, lost);
-    assert_eq!(shown["state"], "lost");
 }

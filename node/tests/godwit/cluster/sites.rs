@@ -165,14 +165,6 @@ impl Site {
         keeper.expect("it has a network of its own").id()
     }
 
-    /// From now on not more than 100 Mbit/s come here.
-    pub(super) fn slow_down(&self) {
-        shell(&format!(
-            "tc qdisc add dev {} root tbf rate 100mbit burst 128k latency 30ms",
-            self.wire
-        ));
-    }
-
     /// The taps on the bridge here.
     pub(super) fn taps(&self) -> Vec<String> {
         let links = self.shell("ip -o link show master br0");
