@@ -378,7 +378,7 @@ fn migrations_failovers_and_jobs_on_workers_keep_every_invariant() {
 /// Most rules are detected by one seed in ten, the rarest by one in sixty. There are enough seeds
 /// to find even that one after any change of the scheduler, which changes all runs.
 fn assert_found(broken: Broken, expected: &[&str]) {
-    // These only save time: seeds that are likely to detect the rarer rules.
+    // These only save time: seeds that are likely to detect the rules.
     let first = match broken {
         Broken::ForwardedLapse => 16,
         Broken::StaleCopy => 50,
@@ -386,6 +386,9 @@ fn assert_found(broken: Broken, expected: &[&str]) {
         Broken::SingleReport => 49,
         Broken::NoSeal => 22,
         Broken::FromArrival | Broken::NoRelinquish => 5,
+        Broken::EarlyRemoval => 3,
+        Broken::Drift | Broken::UnadmittedGrowth => 2,
+        Broken::NoQuorum => 1,
         _ => 0,
     };
     for seed in first..10 * SEEDS {
