@@ -1,5 +1,6 @@
 //! Replicas in one process, connected by a network that can be cut.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -367,8 +368,10 @@ impl Hub {
 
     pub(super) async fn leader_among(&self, some: &[u8]) -> Replica {
         eventually(async || {
-            for number in some {
-                let replica = self.replica(*number);
+            let mut replicas = Vec::from_iter(some.iter().map(|number| self.replica(*number)));
+            // A replaced leader that is cut off takes the whole deadline to fail.
+            replicas.sort_by_cached_key(|replica| Reverse(replica.role().borrow().term));
+            for replica in replicas {
                 if replica.role().borrow().am_leader && replica.linearize().await.is_ok() {
                     return Some(replica);
                 }

@@ -8,6 +8,7 @@ macro_rules! assert_matches {
     }};
 }
 
+mod conformance;
 mod fetching;
 mod hub;
 mod lifecycle;
@@ -17,4 +18,3 @@ mod partitions;
 mod senders;
 #[cfg(feature = "simulated")]
 mod simulated;
-mod suite;

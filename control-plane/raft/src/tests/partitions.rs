@@ -29,12 +29,11 @@ async fn a_leader_alone_says_so_in_time_and_the_others_go_on() {
     let lost = old.propose(entry(1)).await;
     assert_matches!(lost, Err(ProposeError::NoQuorum | ProposeError::Undecided));
     // By now the old leader knows that it has no quorum, and refuses at once.
-    let refused = old.propose(entry(2)).await;
+    let (refused, read) = tokio::join!(old.propose(entry(2)), old.linearize());
     assert_matches!(
         refused,
         Err(ProposeError::NoQuorum | ProposeError::NotLeader { .. })
     );
-    let read = old.linearize().await;
     assert_matches!(read, Err(ReadError::NoQuorum | ReadError::NotLeader { .. }));
     assert!(asked.elapsed() < LONG, "{:?}", asked.elapsed());
     let before = old.role().borrow().confirmed_at.unwrap();

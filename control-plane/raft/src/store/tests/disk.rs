@@ -221,10 +221,16 @@ impl SimFile {
     }
 }
 
+/// Without optimization, `Vec::resize` writes the megabyte of a database byte by byte.
+fn resize(bytes: &mut Vec<u8>, length: usize) {
+    bytes.truncate(length);
+    bytes.append(&mut vec![0; length - bytes.len()]);
+}
+
 /// Extends `bytes` if the write ends beyond them.
 fn write_at(bytes: &mut Vec<u8>, start: usize, data: &[u8]) {
     let end = start + data.len();
-    bytes.resize(bytes.len().max(end), 0);
+    resize(bytes, bytes.len().max(end));
     bytes[start..end].copy_from_slice(data);
 }
 
@@ -272,13 +278,13 @@ impl StorageBackend for OpenFile {
         let length = usize::try_from(length).unwrap();
         self.operate(length)?;
         self.with(|file| {
-            file.bytes.resize(length, 0);
+            resize(&mut file.bytes, length);
             file.unsynced.retain_mut(|(at, written)| {
                 written.truncate(length.saturating_sub(*at));
                 !written.is_empty()
             });
             // File systems write lengths on their own, so the new length may be durable at once.
-            file.synced.resize(length, 0);
+            resize(&mut file.synced, length);
             Ok(())
         })
     }

@@ -1,4 +1,6 @@
 //! openraft's test suite for log storage, run against this store.
+//!
+//! It mostly sleeps. Tests start in alphabetical order, so the name of this module lets it overlap with the others.
 
 use godwit_proto::id::{ClusterId, NodeId};
 use godwit_proto::raft::StoreIdentity;
