@@ -13,7 +13,7 @@ use godwit_network::{BRIDGE, Range, address, mac, prefix6};
 use godwit_proto::cluster::Traffic;
 use godwit_testkit::until;
 
-use crate::guests::{ask_gateway, dhcp, dhcp_client, message, receive};
+use crate::guests::{ask_gateway, dhcp, dhcp_client, is_silent, message};
 use crate::world::{Namespace, OUTSIDE, STRANGER, World, say_skipped};
 
 /// How long to wait for a packet that must arrive, and for one that must not.
@@ -171,7 +171,7 @@ fn dhcp_does_not_tell_a_project_the_name_of_another_vm() {
         let server = (Range::DEFAULT.gateway(), 67);
         client.send_to(&request, server).unwrap();
     }
-    assert_eq!(receive(&client), None);
+    assert!(is_silent(&client));
 }
 
 #[test]

@@ -17,7 +17,9 @@ use crate::world::{GUEST, HOST, Namespace, OUTSIDE, World, guest_address, say_sk
 const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 86, 0, 1);
 /// What the resolver outside answers to everything.
 const ELSEWHERE: [u8; 4] = [198, 51, 100, 7];
-const PATIENCE: Duration = Duration::from_secs(3);
+/// How long to wait for a packet that must arrive, and for one that must not.
+const PATIENCE: Duration = godwit_testkit::TIMEOUT;
+const SILENCE: Duration = Duration::from_millis(300);
 
 /// A client's DHCP message.
 pub(crate) fn message(card: [u8; 6], options: &[u8]) -> Vec<u8> {
@@ -33,7 +35,16 @@ pub(crate) fn message(card: [u8; 6], options: &[u8]) -> Vec<u8> {
 
 /// The next datagram and its sender; `None` if none comes within [`PATIENCE`].
 pub(crate) fn receive(socket: &UdpSocket) -> Option<(Vec<u8>, SocketAddr)> {
-    let (mut datagram, deadline) = ([0; 1500], Instant::now() + PATIENCE);
+    receive_within(PATIENCE, socket)
+}
+
+/// Whether no datagram comes.
+pub(crate) fn is_silent(socket: &UdpSocket) -> bool {
+    receive_within(SILENCE, socket).is_none()
+}
+
+fn receive_within(wait: Duration, socket: &UdpSocket) -> Option<(Vec<u8>, SocketAddr)> {
+    let (mut datagram, deadline) = ([0; 1500], Instant::now() + wait);
     loop {
         let left = deadline.checked_duration_since(Instant::now())?;
         socket.set_read_timeout(Some(left)).ok()?;
@@ -92,7 +103,9 @@ fn a_guest_gets_its_address_and_a_stranger_none() {
     let (address, nak) = dhcp(&client, mac(GUEST), &[53, 1, 3, 50, 4, a, b, c, 9]).unwrap();
     assert!(address.is_unspecified());
     assert_eq!(nak[..3], [53, 1, 6]);
-    assert_eq!(dhcp(&client, mac(GUEST + 1), &discover), None);
+    let foreign = message(mac(GUEST + 1), &discover);
+    client.send_to(&foreign, (Ipv4Addr::BROADCAST, 67)).unwrap();
+    assert!(is_silent(&client));
 }
 
 #[test]
@@ -280,7 +293,9 @@ fn a_guest_resolves_guests_and_everything_else() {
     });
     // The server is for guests alone.
     route_by_host(&world, "10.86.0.0/16");
-    assert_eq!(ask_gateway(&world.outside, "web"), None);
+    let stranger = world.outside.run(|| UdpSocket::bind("0.0.0.0:0").unwrap());
+    stranger.send_to(&query("web"), (GATEWAY, 53)).unwrap();
+    assert!(is_silent(&stranger));
 }
 
 #[test]
@@ -339,6 +354,11 @@ pub(crate) fn told(client: &Namespace, address: SocketAddr) -> Option<String> {
     })
 }
 
+/// Whether a connection to this address is rejected or gets no response.
+pub(crate) fn is_blocked(client: &Namespace, address: SocketAddr) -> bool {
+    client.run(|| TcpStream::connect_timeout(&address, SILENCE).is_err())
+}
+
 #[test]
 fn a_guest_reaches_the_outside_and_is_reached_by_published_ports_alone() {
     let Some(world) = World::new() else { return };
@@ -351,7 +371,7 @@ fn a_guest_reaches_the_outside_and_is_reached_by_published_ports_alone() {
     let inside = SocketAddr::from((guest_address(), 80));
     let _web = tell(&world.guest, inside);
     let published = SocketAddr::from((HOST, 8080));
-    assert_eq!(told(&world.outside, published), None);
+    assert!(is_blocked(&world.outside, published));
     let publish = || network.publish(&[web_port()]).unwrap();
     assert_eq!(world.host.run(publish), []);
     let neighbour = world.neighbour();
@@ -366,7 +386,7 @@ fn a_guest_reaches_the_outside_and_is_reached_by_published_ports_alone() {
         assert_eq!(seen, Some(expected.to_string()), "{address}");
     }
     route_by_host(&world, "10.86.0.0/16");
-    assert_eq!(told(&world.outside, inside), None, "not published");
+    assert!(is_blocked(&world.outside, inside), "not published");
 
     // Where bridges do not ask the firewall, a guest reaches its own port as well.
     let setting = "/proc/sys/net/bridge/bridge-nf-call-iptables";
@@ -389,7 +409,7 @@ fn guests_reach_the_host_s_other_networks_and_nobody_else_does() {
     assert_eq!(told(&world.guest, server).unwrap(), "192.0.2.1");
 
     route_by_host(&world, "192.0.2.0/24");
-    assert_eq!(told(&world.outside, server), None);
+    assert!(is_blocked(&world.outside, server));
     // It is the table that stops them.
     world.host.sh("nft flush chain inet godwit forwarded");
     assert_eq!(told(&world.outside, server).unwrap(), OUTSIDE.to_string());

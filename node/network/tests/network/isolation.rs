@@ -5,7 +5,9 @@ use std::net::{Ipv6Addr, SocketAddr, UdpSocket};
 use godwit_network::tap_filter::{isolate_from_host, prevent_spoofing};
 use godwit_network::{Range, mac, prefix6};
 
-use crate::guests::{ask_udp, dhcp, dhcp_client, query, receive, tell, told};
+use crate::guests::{
+    ask_udp, dhcp, dhcp_client, is_blocked, is_silent, query, receive, tell, told,
+};
 use crate::world::{GUEST, HOST, OUTSIDE, World, guest_address};
 
 #[test]
@@ -29,11 +31,12 @@ fn an_isolated_guest_reaches_only_dhcp_and_dns_on_its_host() {
         (HOST, 22).into(),
         (Range::DEFAULT.gateway6(), 22).into(),
     ];
-    let reached = || host.map(|address| told(&world.guest, address).is_some());
-    assert_eq!(reached(), [true; 3]);
+    let reached = host.map(|address| told(&world.guest, address).is_some());
+    assert_eq!(reached, [true; 3]);
 
     world.host.run(|| isolate_from_host("tap0").unwrap());
-    assert_eq!(reached(), [false; 3]);
+    let blocked = host.map(|address| is_blocked(&world.guest, address));
+    assert_eq!(blocked, [true; 3]);
     assert!(told(&neighbor, host[0]).is_some());
     assert!(told(&world.host, (guest_address(), 22).into()).is_some());
     assert!(told(&world.guest, (OUTSIDE, 22).into()).is_some());
@@ -57,11 +60,10 @@ fn a_frame_that_bypasses_the_bridge_does_not_bypass_isolation() {
     guest.sh("ip neighbour replace 10.86.0.1 lladdr 01:80:c2:00:00:0e dev eth0");
     let [service, client] =
         [host, guest].map(|at| at.run(|| UdpSocket::bind("0.0.0.0:111").unwrap()));
-    let arrives = || {
-        client.send_to(b"hello", "10.86.0.1:111").unwrap();
-        receive(&service).is_some()
-    };
-    assert!(arrives());
+    let send = || client.send_to(b"hello", "10.86.0.1:111").unwrap();
+    send();
+    assert!(receive(&service).is_some());
     world.host.run(|| isolate_from_host("tap0").unwrap());
-    assert!(!arrives());
+    send();
+    assert!(is_silent(&service));
 }
