@@ -391,11 +391,14 @@ async fn a_node_of_another_cluster_or_under_another_id_is_not_talked_to() {
     let refused = stranger.peers.call(&one.here, &request, LONG).await;
     refused.unwrap_err();
     // The node that listens there is not the one that was meant.
+    let two = node(2, authority);
     let other = Peer {
         id: id(3),
-        ..node(2, authority).here
+        ..two.here.clone()
     };
-    one.peers.call(&other, &request, LONG).await.unwrap_err();
+    let refused = one.peers.call(&other, &request, LONG).await;
+    assert!(refused.unwrap_err().to_string().contains("certificate"));
+    assert!(two.echo.asked.lock().unwrap().is_empty());
     assert!(one.echo.asked.lock().unwrap().is_empty());
 }
 
@@ -405,7 +408,11 @@ async fn who_has_no_certificate_can_join_and_nothing_else() {
     let authority = Authority::generate().unwrap();
     let one = node(1, same(&authority));
     let issued = IssuedTokens::open(dir.path()).unwrap();
-    let addresses = vec!["127.0.0.1:1".into(), one.here.address.clone()];
+    let silent = std::net::UdpSocket::bind(ANY_PORT).unwrap();
+    let addresses = vec![
+        silent.local_addr().unwrap().to_string(),
+        one.here.address.clone(),
+    ];
     let token = issued.issue(id(1), authority.certificate(), LONG, addresses);
     let token = token.unwrap();
     let key = KeyPair::generate().unwrap();
@@ -430,6 +437,7 @@ async fn who_has_no_certificate_can_join_and_nothing_else() {
     // With another authority's hash, the client rejects the server.
     let wrong = JoinToken {
         authority: [0; 32],
+        addresses: vec![one.here.address.clone()],
         ..token
     };
     let error = join(&wrong, request).await.unwrap_err();
