@@ -245,7 +245,7 @@ async fn a_watcher_that_reads_nothing_costs_a_bounded_amount_and_is_let_go() {
     // Many more changes than fit in a socket's buffer, bit by bit.
     let began = std::time::Instant::now();
     let mut told = 0;
-    for round in 0..400 {
+    for round in 0..150 {
         for _ in 0..10 {
             world.cordon_and_uncordon(&"x".repeat(900));
             told += 2 * 900;

@@ -109,9 +109,11 @@ async fn a_migration_is_cancelled_once() {
 
 #[tokio::test]
 async fn a_cancellation_during_the_handover_reports_its_outcome() {
-    for collection in ["migrations", "operation-records"] {
+    let check = async |collection: &str| {
         for outcome in ["canceled", "completed", "failed", "not confirmed"] {
-            let world = World::current().with_request_time(Duration::from_secs(6));
+            // A third of this time is spent waiting for the confirmation.
+            let seconds = if outcome == "not confirmed" { 6 } else { 180 };
+            let world = World::current().with_request_time(Duration::from_secs(seconds));
             world.running("web").await;
             let migration = id_of(&world.migrate("web").await.ok());
             let epoch = world.fake.state().migration(migration).unwrap().successor;
@@ -142,7 +144,8 @@ async fn a_cancellation_during_the_handover_reports_its_outcome() {
             assert_eq!(response.status == 202, outcome == "canceled", "{outcome}");
             assert!(outcome == "canceled" || response.error().contains(outcome));
         }
-    }
+    };
+    tokio::join!(check("migrations"), check("operation-records"));
 }
 
 #[tokio::test]

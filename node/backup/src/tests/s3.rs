@@ -15,6 +15,8 @@ use super::*;
 #[derive(Clone, Copy, Debug)]
 enum Fault {
     Error(u16, &'static str),
+    /// The server is busy, and asks for a pause of one second.
+    RetryAfter,
     Disconnect,
     /// The request takes effect, but the response is incomplete.
     TruncateResponse,
@@ -99,6 +101,7 @@ impl Bucket {
         reader.read_exact(&mut body).ok()?;
         match fault {
             Some(Fault::Error(status, code)) => return Some(error(status, code)),
+            Some(Fault::RetryAfter) => return Some(error(503, "SlowDown")),
             Some(Fault::Disconnect) => return None,
             Some(Fault::AlterUpload) => body.reverse(),
             Some(Fault::TruncateResponse) | None => {}
@@ -140,8 +143,12 @@ impl Bucket {
     fn serve(&mut self, mut stream: &TcpStream) -> Option<()> {
         let fault = self.faults.pop_front().flatten();
         let (status, body) = self.respond(stream, fault)?;
+        let pause = match fault {
+            Some(Fault::RetryAfter) => "retry-after: 1\r\n",
+            _ => "",
+        };
         let head = format!(
-            "HTTP/1.1 {status} X\r\nconnection: close\r\ncontent-length: {}\r\n\r\n",
+            "HTTP/1.1 {status} X\r\n{pause}connection: close\r\ncontent-length: {}\r\n\r\n",
             body.len()
         );
         let mut response = [head.into_bytes(), body].concat();
@@ -237,10 +244,10 @@ fn every_kind_of_request_outlasts_every_transient_fault() {
 
 #[test]
 fn only_a_location_that_has_worked_is_retried_for_long() {
-    // The pauses between these add up to more than 2 s.
+    // The third failure comes after more than 2 s.
     let outlasts = |has_worked| {
         let server = Server::start();
-        server.bucket().faults = [Some(BUSY); 13].into();
+        server.bucket().faults = [Some(Fault::RetryAfter); 3].into();
         let retries = Retries {
             has_worked,
             timeout: Duration::from_hours(1),

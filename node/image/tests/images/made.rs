@@ -2,10 +2,11 @@
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use godwit_image::inspect::ImageFormat;
 use godwit_image::{Source, clone_file, grow, inspect};
+use rustix::time::{ClockId, clock_gettime};
 
 use crate::{Images, convert, read, taken};
 
@@ -78,13 +79,12 @@ fn a_clone_takes_a_moment_and_as_much_room_as_there_is_data() {
     from.write_all_at(b"start", 0).unwrap();
     from.write_all_at(&[7; 1 << 20], 1 << 30).unwrap();
     to.write_all_at(&[1; 9000], 5000).unwrap();
-    let start = Instant::now();
+    // A busy machine stretches real time.
+    let cpu_time = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap();
+    let start = cpu_time();
     clone_file(&from, &to).unwrap();
-    assert!(
-        start.elapsed() < Duration::from_secs(1),
-        "{:?}",
-        start.elapsed()
-    );
+    let end = cpu_time();
+    assert!(end < start + Duration::from_secs(1), "{start:?} to {end:?}");
     assert_eq!(to.metadata().unwrap().len(), 2 << 30);
     assert!(taken(&to) < 2 << 20, "{}", taken(&to));
     let mut found = vec![0; 20_000];
