@@ -1,6 +1,7 @@
 //! Injects every fault before every step of either driver, in every mode: MIG-30 to MIG-38, MIG-50 to
 //! MIG-54.
 
+use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use crate::target;
 const BATCHES_BETWEEN_FAULTS: usize = 17;
 
 /// Checks what must hold at the end, whatever happened.
-fn check(world: &World) {
+fn check(world: &World, retried: &mut BTreeSet<u64>) {
     let kind = world.setup.fault.expect("there is a fault").kind;
     let (source_alive, target_alive) = (world.source.is_some(), world.target.is_some());
     assert!(!(world.source_runs && world.target_runs));
@@ -33,7 +34,10 @@ fn check(world: &World) {
             assert!(!world.source_memory.is_logging(), "its log is off");
             assert!(!world.target_runs);
             world.guest.check(&world.source_memory);
-            check_retry(world);
+            // The retry depends only on the guest's memory, which follows from the number of writes.
+            if retried.insert(world.guest.writes) {
+                check_retry(world);
+            }
         }
     } else if !world.relinquished {
         assert!(!world.target_runs, "nobody gave the guest up");
@@ -104,6 +108,7 @@ fn inject_everywhere(setup: &Setup) {
     let undisturbed = setup.run();
     assert_eq!(undisturbed.outcome, Some(Outcome::Completed));
     let steps = undisturbed.trace.len();
+    let mut retried = BTreeSet::new();
     for step in 0..steps {
         let name = undisturbed.trace[step];
         if name.ends_with("batch") && step % BATCHES_BETWEEN_FAULTS != 0 {
@@ -113,7 +118,7 @@ fn inject_everywhere(setup: &Setup) {
             let faulty = setup.with_fault(step, kind);
             let run = catch_unwind(AssertUnwindSafe(|| {
                 let world = faulty.run();
-                check(&world);
+                check(&world, &mut retried);
             }));
             if let Err(panic) = run {
                 eprintln!("{kind:?} before step {step} ({name}); replay: {faulty:?}");

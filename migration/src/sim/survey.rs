@@ -1,5 +1,6 @@
 //! Forecasts: they leave no trace, and they are close to the migration that follows.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use godwit_proto::codes::ErrorCode;
@@ -149,6 +150,7 @@ fn a_forecast_survives_every_fault_before_every_step_and_the_guest_moves_afterwa
     setup.survey = Some(Duration::from_millis(200));
     let steps = setup.run().trace.len();
     assert!(steps > 20);
+    let mut retried = BTreeSet::new();
     for step in 0..steps {
         for kind in FaultKind::ALL {
             let world = setup.with_fault(step, kind).run();
@@ -160,6 +162,10 @@ fn a_forecast_survives_every_fault_before_every_step_and_the_guest_moves_afterwa
             }
             assert!(world.outcome.is_some(), "{:?}", world.setup);
             assert_undisturbed(&world);
+            // The retry depends only on the guest's memory, which follows from the number of writes.
+            if !retried.insert(world.guest.writes) {
+                continue;
+            }
             let mut retry = setup.clone();
             retry.survey = None;
             let mut retry = World::new(retry, world.guest.clone());

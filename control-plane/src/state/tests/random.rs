@@ -435,6 +435,8 @@ fn log(seed: u64, length: usize) -> (State, Vec<Entry>, State) {
     let mut commands = Commands::new(seed);
     let first = commands.workload.state.clone();
     let (mut state, mut entries) = (first.clone(), Vec::new());
+    // Refusals in a row share it.
+    let mut unchanged = None;
     for _ in 0..length {
         let entry = commands.entry(&state);
         let before = state.clone();
@@ -446,10 +448,14 @@ fn log(seed: u64, length: usize) -> (State, Vec<Entry>, State) {
         assert_eq!(violations.concat(), [], "seed {seed}, after {entry:?}");
         match response {
             Response::Refused(_) => assert!(
-                before.snapshot().unwrap() == state.snapshot().unwrap(),
+                *unchanged.get_or_insert_with(|| before.snapshot().unwrap())
+                    == state.snapshot().unwrap(),
                 "seed {seed}: a refused entry changed something: {entry:?}"
             ),
-            Response::Applied(_) => assert_placed_well(&before, &state, &entry, seed),
+            Response::Applied(_) => {
+                unchanged = None;
+                assert_placed_well(&before, &state, &entry, seed);
+            }
         }
         entries.push(entry);
     }

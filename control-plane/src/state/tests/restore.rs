@@ -93,10 +93,12 @@ fn a_snapshot_that_lost_or_gained_a_chunk_is_refused() {
 
 #[test]
 fn a_damaged_chunk_is_refused_wherever_it_is_damaged() {
-    let chunks = workload().state.snapshot().unwrap();
+    // A restore decodes everything before the damage, so most cases use a small state.
+    let [small, large] =
+        [Workload::of_guests(5, 40, 6), workload()].map(|one| one.state.snapshot().unwrap());
     let mut random = Random::new(1);
-    for _ in 0..200 {
-        let mut chunks = chunks.clone();
+    for case in 0..200 {
+        let mut chunks = if case < 20 { &large } else { &small }.clone();
         let chunk = random.below(chunks.len() as u64) as usize;
         let at = random.below(chunks[chunk].len() as u64) as usize;
         chunks[chunk][at] ^= 1 << random.below(8);
