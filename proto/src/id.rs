@@ -45,13 +45,16 @@ fn parse_uuid(text: &str) -> Result<[u8; 16], ParseIdError> {
 }
 
 fn format_uuid(bytes: &[u8; 16], f: &mut fmt::Formatter<'_>) -> fmt::Result {
-    for (index, byte) in bytes.iter().enumerate() {
-        if matches!(index, 4 | 6 | 8 | 10) {
-            f.write_str("-")?;
-        }
-        write!(f, "{byte:02x}")?;
-    }
-    Ok(())
+    let bits = u128::from_be_bytes(*bytes);
+    write!(
+        f,
+        "{:08x}-{:04x}-{:04x}-{:04x}-{:012x}",
+        (bits >> 96) as u32,
+        (bits >> 80) as u16,
+        (bits >> 64) as u16,
+        (bits >> 48) as u16,
+        bits as u64 & 0xffff_ffff_ffff
+    )
 }
 
 macro_rules! uuid_id {
