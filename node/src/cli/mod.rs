@@ -30,6 +30,7 @@ use godwit_proto::codes::ErrorCode;
 use godwit_guest::guest_process::guest_slot::GuestSlot;
 
 use self::common::resource::ResourceArgs;
+pub use self::help::help_texts;
 
 /// The list of exit codes, for the end of `godwit --help`.
 fn exit_codes() -> String {

@@ -67,6 +67,19 @@ pub(super) fn matches_or_exit(program: &mut Command) -> ArgMatches {
     std::process::exit(error.exit_code())
 }
 
+/// Returns a function that gives what a command line with `-h` or `--help` prints, or its usage error.
+pub fn help_texts() -> impl FnMut(&str) -> String {
+    let mut program = program();
+    move |line| {
+        let words = ["godwit"].into_iter().chain(line.split_whitespace());
+        let words = Vec::from_iter(words.map(OsString::from));
+        let error = program.try_get_matches_from_mut(&words).err();
+        let text = error
+            .map(|error| rewrite(&program, &error, &words).unwrap_or_else(|| error.to_string()));
+        text.unwrap_or_default()
+    }
+}
+
 /// The text to print instead of clap's, if any.
 fn rewrite(program: &Command, error: &clap::Error, words: &[OsString]) -> Option<String> {
     let is_short = match error.kind() {
@@ -137,22 +150,12 @@ fn groups<'a>(command: &'a Command, path: &str) -> Vec<(String, Vec<&'a Command>
 mod tests {
     use super::*;
 
-    fn help(program: &mut Command, line: &str) -> String {
-        let words = Vec::from_iter(
-            format!("godwit {line}")
-                .split_whitespace()
-                .map(OsString::from),
-        );
-        let error = program.try_get_matches_from_mut(&words).unwrap_err();
-        rewrite(program, &error, &words).unwrap_or_else(|| error.to_string())
-    }
-
     #[test]
     fn the_short_help_of_every_command_fits_on_one_screen_and_names_the_essentials() {
-        let (tree, mut parser) = (program(), program());
+        let (tree, mut help) = (program(), help_texts());
         let (mut pending, mut wrong) = (vec![(&tree, String::new())], Vec::new());
         while let Some((command, path)) = pending.pop() {
-            let text = help(&mut parser, &format!("{path} -h"));
+            let text = help(&format!("{path} -h"));
             let mut expected =
                 Vec::from_iter(common_options(&path).iter().map(|long| format!("--{long}")));
             let grouped = GROUPS.iter().filter(|row| row[0] == path);
@@ -178,7 +181,7 @@ mod tests {
 
     #[test]
     fn the_long_help_has_everything_with_the_common_case_first() {
-        let mut program = program();
+        let mut help = help_texts();
         for (line, parts) in [
             (
                 "--help",
@@ -198,7 +201,7 @@ mod tests {
                 ["Options:\n      --memory ", "--follow-backing", "Examples:"],
             ),
         ] {
-            let text = help(&mut program, line);
+            let text = help(line);
             let places = parts.map(|part| text.find(part));
             assert!(places[0].is_some() && places.is_sorted(), "{text}");
         }

@@ -1,9 +1,8 @@
-//! Generates `docs/reference` from the binary and from a running node, and checks that it is current.
+//! Generates `docs/reference` from the CLI and from a running node, and checks that it is current.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::fs;
-use std::process::Command;
 
 use godwit_daemon::config::NodeConfig;
 use godwit_proto::codes::ErrorCode;
@@ -11,7 +10,6 @@ use godwit_proto::settings::{CLUSTER, Setting};
 use serde_json::{Value, json};
 
 use super::Cluster;
-use crate::support::GODWIT;
 
 const REFERENCE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference");
 const REGENERATE: &str = "GODWIT_BLESS=1 cargo test --workspace reference";
@@ -35,13 +33,8 @@ fn page(title: &str, introduction: &str) -> String {
 }
 
 /// Appends the help of a command and of its subcommands.
-fn add_help(page: &mut String, words: &[&str]) {
-    let mut command = Command::new(GODWIT);
-    // Help shows the values of environment variables.
-    let output = command.env_clear().args(words).arg("--help").output();
-    let output = output.unwrap();
-    assert!(output.status.success(), "{words:?}: {output:?}");
-    let help = String::from_utf8(output.stdout).unwrap();
+fn add_help(page: &mut String, words: &[&str], help_of: &mut dyn FnMut(&str) -> String) {
+    let help = help_of(&format!("{} --help", words.join(" ")));
     let level = if words.len() < 2 { "##" } else { "###" };
     let name = [&["godwit"], words].concat().join(" ");
     writeln!(page, "\n{level} {name}\n\n```text").unwrap();
@@ -59,13 +52,13 @@ fn add_help(page: &mut String, words: &[&str]) {
         });
     let names = listed.filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
     for name in names.filter(|name| !["", "help"].contains(name)) {
-        add_help(page, &[words, &[name]].concat());
+        add_help(page, &[words, &[name]].concat(), help_of);
     }
 }
 
 fn command_line() -> String {
     let mut help = String::new();
-    add_help(&mut help, &[]);
+    add_help(&mut help, &[], &mut godwit_node::cli::help_texts());
     // Some sixty commands have the same options for the connection, so the page lists them once.
     let (_, common) = help.split_once("\nDaemon:\n").unwrap();
     let (common, _) = common.split_once("\n```").unwrap();
