@@ -66,7 +66,8 @@ const ARROWS: &[(&str, Option<&str>)] = &[
     ("node", None),
     (
         "deploy/opentofu",
-        Some("proto control-plane client connect apply"),
+        // `lab` is for its tests.
+        Some("proto control-plane client connect apply lab"),
     ),
     ("chaos-tests", None),
     ("chaos-tests/bench", None),
