@@ -26,13 +26,14 @@ pub(super) struct ResizeArgs {
 }
 
 impl ResizeArgs {
-    /// Returns the response to the change.
+    /// Returns the response to the change. `has_more` tells that the command makes other changes afterward.
     pub(super) fn run(
         self,
         session: &Session,
         guest: &str,
         size: &SetSize,
         wait: Wait,
+        has_more: bool,
     ) -> Result<Value, CodedError> {
         let resize = |guest: &str| {
             session.change(session.client.set_guest_size(guest, size).force(self.force))
@@ -72,12 +73,22 @@ impl ResizeArgs {
         session.say(&format!(
             "migrating VM {name} from node {from} to node {to}"
         ));
-        if session.feature_level()? >= FeatureLevel::OPERATIONS {
-            return self.migrate_with_size(session, &guest, &target.id, size, wait);
+        if has_more {
+            session.warn(&[
+                "only the size changes with the migration; if this command is interrupted, repeat it for the other settings".into(),
+            ]);
         }
-        let migrated = migrate(session, &guest.id, &target.id, wait.limit(Duration::MAX));
-        migrated.map_err(|error| error.causing(format!("VM {name} was not resized")))?;
-        resize(&guest.id)
+        let resized = if session.feature_level()? >= FeatureLevel::OPERATIONS {
+            self.migrate_with_size(session, &guest, &target.id, size, wait)
+        } else {
+            migrate(session, &guest.id, &target.id, wait.limit(Duration::MAX))
+                .map_err(|error| error.causing(format!("VM {name} was not resized")))
+                .and_then(|()| resize(&guest.id))
+        };
+        resized.map_err(|error| match has_more {
+            true => error.causing("the settings besides the size were not changed"),
+            false => error,
+        })
     }
 
     /// The cluster resizes the VM even if this command exits.

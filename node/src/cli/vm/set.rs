@@ -159,9 +159,13 @@ impl Set {
         let size = serde_json::from_value::<SetSize>(size.0.into()).ok();
         let size = size
             .filter(|size| *size != SetSize::default() && (rest.is_empty() || self.resize.migrate));
+        let (size, has_more) = (
+            size.ok_or(rejected)?,
+            !rest.is_empty() || !self.nics.is_empty(),
+        );
         let resized = self
             .resize
-            .run(session, guest, &size.ok_or(rejected)?, self.wait)?;
+            .run(session, guest, &size, self.wait, has_more)?;
         match rest.is_empty() {
             true => Ok(resized),
             false => send(&rest).map_err(|error| error.causing("only the size was changed")),

@@ -9,7 +9,7 @@ use godwit_testkit::until;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::{Daemon, Ran};
-use crate::support::{assert_starts, items, ran, until_exit};
+use crate::support::{assert_contains, assert_starts, items, ran, until_exit};
 
 /// Whether SIGINT waits for a process to take it (`SigBlk` of proc(5)), or the process has ended.
 fn holds_back_interrupts(pid: u32) -> bool {
@@ -136,4 +136,21 @@ fn commands_return_at_once_or_give_up_after_a_time_when_asked() {
     assert_eq!(refused.code, 2, "{}", refused.stderr);
     let Ran { stdout, .. } = daemon.run("vm list -o yaml");
     assert!(stdout.contains("\n  name: web\n"), "{stdout}");
+}
+
+#[test]
+fn a_resize_that_migrates_says_which_settings_an_interruption_leaves_unchanged() {
+    let daemon = Daemon::start();
+    daemon.fake.raise_level();
+    daemon.hold.store(true, Ordering::SeqCst);
+    daemon.ok("vm create web --memory 1G --node a");
+    daemon.ok("vm create big --memory 6G --node a");
+    let set = "vm set web --memory 3G --migrate --description large";
+    let said = interrupt(&daemon, set);
+    assert_contains(&said, "repeat it for the other settings");
+
+    daemon.ok("operation cancel migration-web");
+    let late = daemon.run(&format!("{set} --timeout 0"));
+    assert_eq!(late.code, 44, "{late:?}");
+    assert_contains(&late.stderr, "besides the size were not changed");
 }
