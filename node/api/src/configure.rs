@@ -115,6 +115,9 @@ impl<'a> Change<'a> {
         if let Some(warning) = boot_warning(&guest, &config.template) {
             api.access.warn(warning);
         }
+        if let Some(warning) = maximum_warning(&guest, &config.template) {
+            api.access.warn(warning);
+        }
         let selector = &config.template.node_selector;
         if *selector != GuestConfig::of(&guest).template.node_selector
             && !api.look(|state| {
@@ -365,4 +368,22 @@ fn boot_warning(guest: &Guest, wanted: &GuestTemplate) -> Option<String> {
         );
     }
     Some(warning)
+}
+
+/// A VM may outgrow its maxima with a restart, so only a new one that is too small is a mistake.
+fn maximum_warning(guest: &Guest, wanted: &GuestTemplate) -> Option<String> {
+    let (old, new) = (GuestConfig::of(guest).template.hardware, &wanted.hardware);
+    let what = if new.max_vcpus != old.max_vcpus && (1..wanted.vcpus).contains(&new.max_vcpus) {
+        "vCPUs"
+    } else if new.max_memory_bytes != old.max_memory_bytes
+        && (1..wanted.memory_bytes).contains(&new.max_memory_bytes)
+    {
+        "memory"
+    } else {
+        return None;
+    };
+    let name = &guest.meta.name;
+    Some(format!(
+        "the maximum for the {what} of VM {name} is below its size, so its size is the maximum"
+    ))
 }

@@ -6,6 +6,7 @@ use godwit_proto::process::GuestState;
 use serde_json::{Value, json};
 
 use super::Cluster;
+use crate::support::assert_contains;
 
 /// How the first line of the built-in guest begins.
 const BOOT: &str = "godwit-payload version=";
@@ -153,7 +154,12 @@ fn a_stopped_vm_takes_every_change() {
         0,
         "vm set web --memory 128M --min-memory 96M --watchdog off",
     );
-    cluster.run(0, "vm set web --memory 64M --min-memory 32M --max-vcpus 2");
+    let warned = cluster.answered(0, "vm set web --max-memory 64M");
+    assert_contains(&warned.stderr, "memory of VM web is below its size");
+    cluster.run(
+        0,
+        "vm set web --memory 64M --min-memory 32M --max-vcpus 2 --reset max-memory",
+    );
     let hardware = json!({
         "hot_plug": true, "max_vcpus": 2, "max_memory_bytes": 192 << 20,
         "balloon": true, "min_memory_bytes": 32 << 20, "watchdog": false,
