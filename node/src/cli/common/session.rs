@@ -236,7 +236,7 @@ impl Session {
             explained.causes.push(error.message);
             return explained;
         }
-        error
+        explain_unknown_field(error)
     }
 
     /// Whether to request an urgent migration.
@@ -373,4 +373,44 @@ pub(crate) fn print(text: &str) -> Result<(), CodedError> {
         std::process::exit(0);
     }
     written.map_err(|error| CodedError::from_error(ErrorCode::Other, &error))
+}
+
+/// The CLI sends only fields of its own version, so a daemon that does not know one is older.
+fn explain_unknown_field(error: CodedError) -> CodedError {
+    let field = error.causes.iter().find_map(|cause| {
+        let (_, rest) = cause.split_once("unknown field `")?;
+        Some(rest.split_once('`')?.0)
+    });
+    match field {
+        Some(field) if error.message == "invalid request body" => {
+            let text = format!("this node's version does not support {field}");
+            CodedError::new(ErrorCode::FeatureLevel, text)
+                .with_fix("upgrade it with `godwit cluster upgrade`")
+        }
+        _ => error,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_field_that_the_daemon_does_not_know_asks_for_an_upgrade() {
+        let explain = |cause: &str| {
+            let error = CodedError::new(ErrorCode::RequestInvalid, cause);
+            explain_unknown_field(error.causing("invalid request body"))
+        };
+        let old =
+            explain("description: unknown field `description`, expected one of `name`, `vcpus`");
+        assert_eq!(old.code(), ErrorCode::FeatureLevel);
+        assert!(
+            old.message.ends_with("does not support description"),
+            "{old}"
+        );
+        assert_eq!(
+            explain("missing field `name`").code(),
+            ErrorCode::RequestInvalid
+        );
+    }
 }

@@ -4,6 +4,7 @@
 
 mod by_client;
 
+use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -45,6 +46,9 @@ struct Outdated {
     guests: Vec<Named>,
     /// The nodes that are down, or whose daemons cannot restart themselves.
     unreachable: Vec<Named>,
+    /// The names of the nodes that run their installed binary, by its version.
+    #[serde(skip)]
+    current: BTreeMap<String, Vec<String>>,
 }
 
 #[derive(Debug, Default, Serialize)]
@@ -68,6 +72,7 @@ impl Upgrade {
                 timeout: Duration::from_secs(self.timeout.into()),
             };
             let outdated = run.outdated()?;
+            session.warn(outdated.version_mismatch().as_slice());
             if self.plan {
                 return session.done(&outdated, &outdated.describe());
             }
@@ -91,6 +96,18 @@ impl Upgrade {
 }
 
 impl Outdated {
+    /// A daemon knows only its own host's binary, so it is not outdated before that is replaced.
+    fn version_mismatch(&self) -> Option<String> {
+        let groups = self.current.iter();
+        let groups = groups.map(|(version, nodes)| format!("{version} on {}", nodes.join(", ")));
+        let groups = Vec::from_iter(groups).join("; ");
+        (self.current.len() > 1).then(|| {
+            format!(
+                "different versions are installed ({groups}); install the same one on every host"
+            )
+        })
+    }
+
     fn describe(&self) -> String {
         let parts = [
             ("daemons to restart", &self.nodes),
@@ -129,12 +146,13 @@ impl Run<'_> {
             )
         });
         for Node { id, name, .. } in nodes {
-            match self
-                .with_usage::<Node, _>(&id, |node| node.usage)?
-                .and_then(|usage| usage.outdated)
-            {
-                Some(true) => outdated.nodes.push(Named { id, name }),
-                Some(false) => {}
+            let usage = self.with_usage::<Node, _>(&id, |node| node.usage)?;
+            match usage.and_then(|usage| Some((usage.outdated?, usage.version))) {
+                Some((true, _)) => outdated.nodes.push(Named { id, name }),
+                Some((false, Some(version))) => {
+                    outdated.current.entry(version).or_default().push(name);
+                }
+                Some((false, None)) => {}
                 None => outdated.unreachable.push(Named { id, name }),
             }
         }
@@ -280,4 +298,21 @@ impl Run<'_> {
 
 fn names(all: &[Named]) -> Vec<&str> {
     all.iter().map(|one| one.name.as_str()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hosts_with_different_installed_versions_are_named() {
+        let mut outdated = Outdated::default();
+        outdated
+            .current
+            .insert("0.2.0".into(), vec!["a".into(), "b".into()]);
+        assert_eq!(outdated.version_mismatch(), None);
+        outdated.current.insert("0.3.0".into(), vec!["c".into()]);
+        let warning = outdated.version_mismatch().unwrap();
+        assert!(warning.contains("0.2.0 on a, b; 0.3.0 on c"), "{warning}");
+    }
 }
