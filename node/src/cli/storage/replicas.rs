@@ -211,7 +211,7 @@ fn scrub(session: &Session, name: &str, wait: Wait) -> Result<(), CodedError> {
     let before = &session.get::<Volume>(name)?;
     session.change(session.client.scrub_volume(name))?;
     let how = format!(
-        "`godwit volume show {name}` shows the result, and `godwit operation cancel` cancels it"
+        "`godwit volume show {name}` shows the result, and `godwit operation cancel scrub-{name}` cancels it"
     );
     let subject = Subject::Scrub(before);
     let (status, volume) = follow(session, subject, before, wait, &how, |found| {
