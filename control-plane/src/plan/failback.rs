@@ -46,8 +46,8 @@ pub fn call_home(state: &State, node: NodeId, terms: Terms) -> Option<DrainPlan>
     })
 }
 
-/// Adds the VMs that an earlier drain has moved away to the `plan` of a new one, if the node is still cordoned.
-/// A node has only one plan, so a restore would otherwise forget them.
+/// Adds the VMs that an earlier drain has moved away to the `plan` of a new one, if the node is still cordoned or they are
+/// still to return. A node has only one plan, so a restore would otherwise forget them.
 pub fn keep_earlier_moves(state: &State, plan: &mut DrainPlan) {
     let is_continued = match state.node(plan.node).and_then(Node::cordon_cause) {
         Some(CordonCause::Drained | CordonCause::DrainAborted) => true,
@@ -58,19 +58,50 @@ pub fn keep_earlier_moves(state: &State, plan: &mut DrainPlan) {
         }
         Some(CordonCause::HostShutdown) | None => false,
     };
-    let earlier = state.drain_plan(plan.node);
-    let Some(earlier) = earlier.filter(|earlier| is_continued && earlier.way == DrainWay::Out)
-    else {
+    let Some(earlier) = state.drain_plan(plan.node) else {
         return;
     };
     let planned: BTreeSet<GuestId> = plan.moves.iter().map(|one| one.guest).collect();
-    let moved = earlier.moves.iter().filter(|one| {
-        // One that is stopped or on a third node may be back on its target by the time of the restore.
-        let has_left = |guest: &Guest| guest.ownership.hosts().ne([plan.node]);
-        !planned.contains(&one.guest) && state.guest(one.guest).is_some_and(has_left)
+    let unplanned = earlier
+        .moves
+        .iter()
+        .filter(|one| !planned.contains(&one.guest));
+    let moved = unplanned.filter_map(|one| {
+        let guest = state.guest(one.guest)?;
+        match (earlier.way, owner(guest)) {
+            // One that is stopped or on a third node may be back on its target by the time of the restore.
+            (DrainWay::Out, _) if is_continued && guest.ownership.hosts().ne([plan.node]) => {
+                Some(one.clone())
+            }
+            (DrainWay::Home, Owner::Node { node, epoch })
+                if node != plan.node && one.epoch == Some(epoch) =>
+            {
+                Some(PlannedMove {
+                    target: node,
+                    epoch: None,
+                    ..one.clone()
+                })
+            }
+            _ => None,
+        }
     });
     let room = limits::MAX_PLANNED_MOVES.saturating_sub(plan.moves.len());
-    plan.moves.extend(moved.take(room).cloned());
+    plan.moves.extend(moved.take(room));
+}
+
+/// The VMs that the latest drain of a node has moved away, and that its `restore` does not bring back.
+#[must_use]
+pub fn skipped_by<'a>(state: &'a State, restore: &DrainPlan) -> Vec<&'a Guest> {
+    let called: BTreeSet<GuestId> = restore.moves.iter().map(|one| one.guest).collect();
+    let moves = state.drain_plan(restore.node).map(|drain| &drain.moves);
+    let skipped = moves
+        .into_iter()
+        .flatten()
+        .filter(|one| !called.contains(&one.guest));
+    skipped
+        .filter_map(|one| state.guest(one.guest))
+        .filter(|guest| guest.ownership.hosts().all(|host| host != restore.node))
+        .collect()
 }
 
 /// A VM that migrates in place stays where it is.

@@ -202,3 +202,21 @@ fn a_roll_that_waits_for_a_drained_node_lets_its_restore_finish() {
     world.finish_roll();
     world.assert_all_return();
 }
+
+#[test]
+fn a_drain_at_any_step_of_a_restore_keeps_the_vms_that_have_not_returned() {
+    let mut world = World::with_two_vms();
+    world.drain();
+    world.finish_drain();
+    world.restore();
+    let deadline = world.now + 100;
+    while world.vms_at_home() < VMS.len() {
+        let mut drained = world.clone();
+        drained.drain();
+        drained.finish_drain();
+        drained.restore();
+        drained.assert_all_return();
+        assert!(world.now < deadline, "the restore does not end");
+        world.round();
+    }
+}

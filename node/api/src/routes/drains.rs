@@ -5,7 +5,9 @@ use std::hash::Hasher;
 use axum::http::StatusCode;
 use axum::response::Response;
 use godwit_control_plane::controller::needs_space;
-use godwit_control_plane::plan::{Evacuation, call_home, evacuate_with, keep_earlier_moves};
+use godwit_control_plane::plan::{
+    Evacuation, call_home, evacuate_with, keep_earlier_moves, skipped_by,
+};
 use godwit_control_plane::scheduler::Space;
 use godwit_proto::api::{self, StartDrain, StartRestore};
 use godwit_proto::cluster::{
@@ -241,6 +243,12 @@ pub(in super::super) async fn restore(
                 error.with_fix("to allow VMs on the node again, run `godwit node uncordon`")
             );
         };
+        for guest in skipped_by(state, &plan) {
+            state.access.warn(format!(
+                "VM {} does not migrate back: it is stopped, or has migrated since the drain",
+                guest.meta.name
+            ));
+        }
         let uncordon = Command::Node(NodeCommand::Uncordon {
             node: node.id,
             plan: Some(Box::new(plan)),

@@ -538,7 +538,7 @@ impl BringBack {
     pub(crate) fn execute(&self, session: &mut Session) -> Result<(), CodedError> {
         let name = &session.find::<Node>(&self.node, Purpose::Use)?;
         let request = StartRestore::default();
-        let changed = session.client.restore_node(name, &request).raw().wait()?;
+        let changed = session.change(session.client.restore_node(name, &request))?;
         if self.wait.is_detached() {
             return session.done(
                 &changed,
@@ -550,15 +550,24 @@ impl BringBack {
              cordon {name}`"
         );
         let _words = tell_on_interrupt(session.output, how);
-        let status = follow_restore(session, name, self.wait.timeout())?;
-        let home = status
-            .guests
-            .iter()
-            .filter(|one| one.state == ReturnState::Home);
-        session.done(
-            &status,
-            &format!("VMs migrated back to node {name}: {}", home.count()),
-        )
+        let status = follow_restore(session, name, self.wait.timeout()).map_err(|error| {
+            if error.code() != ErrorCode::NotFound {
+                return error;
+            }
+            let text = format!("a cordon or a drain has canceled the restore of node {name}");
+            CodedError::new(ErrorCode::Cancelled, text)
+        })?;
+        let guests = status.guests.iter();
+        let (home, skipped): (Vec<_>, Vec<_>) =
+            guests.partition(|one| one.state == ReturnState::Home);
+        for one in skipped {
+            let vm = &one.guest.name;
+            session.warn(&[format!(
+                "VM {vm} has not migrated back: it was stopped or migrated meanwhile"
+            )]);
+        }
+        let line = format!("VMs migrated back to node {name}: {}", home.len());
+        session.done(&status, &line)
     }
 }
 
