@@ -150,11 +150,13 @@ fn a_restored_guest_continues_its_heartbeat() {
     client.snapshot(&snap).unwrap();
     assert_refused(client.snapshot(&snap), ErrorCode::SnapshotWrite);
     // More heartbeats, or part of one, may have come before the pause. Discard them.
-    stream
-        .set_read_timeout(Some(Duration::from_millis(300)))
-        .unwrap();
+    // Unlike the first client, a new one gets all the output so far in a single write.
+    let (mut stream, mut text) = console(&process_a);
+    heartbeat(&mut stream, &mut text);
+    stream.set_nonblocking(true).unwrap();
     let silence = stream.read_to_end(&mut text).unwrap_err();
     assert_eq!(silence.kind(), ErrorKind::WouldBlock);
+    stream.set_nonblocking(false).unwrap();
     text.clear();
     client.resume().unwrap();
     let last = heartbeat(&mut stream, &mut text);
