@@ -11,6 +11,7 @@ use std::sync::mpsc::{self, Receiver};
 use std::time::{Duration, Instant};
 
 use godwit_vmm::payload;
+use rustix::process::{Pid, Signal, kill_process};
 
 use crate::support::field;
 
@@ -81,6 +82,12 @@ impl Guest {
         }
     }
 
+    /// Ends QEMU, which first completes the disk requests that are in flight.
+    fn terminate(self) {
+        kill_process(Pid::from_child(&self.child), Signal::TERM).unwrap();
+        self.finish();
+    }
+
     /// All lines until QEMU ends.
     fn finish(mut self) -> Vec<String> {
         let mut lines = Vec::new();
@@ -114,7 +121,7 @@ fn with<'a>(lines: &'a [String], start: &str) -> Vec<&'a String> {
 #[test]
 fn it_says_who_it_is_beats_and_powers_off() {
     let Some(dir) = qemu_dir() else { return };
-    let lines = Guest::start(dir.path(), "heartbeat=50 for=1000 nonsense=1", &[]).finish();
+    let lines = Guest::start(dir.path(), "heartbeat=50 for=200 nonsense=1", &[]).finish();
     assert!(
         lines[0].starts_with("godwit-payload version=1 cpus=2 memory_bytes="),
         "{lines:?}"
@@ -123,8 +130,11 @@ fn it_says_who_it_is_beats_and_powers_off() {
     assert!(((60 << 20)..=(64 << 20)).contains(&memory), "{memory}");
     assert_eq!(with(&lines, "error"), ["error option=nonsense=1"]);
     assert_eq!(with(&lines, "smp"), ["smp online=2"]);
-    let beats = with(&lines, "heartbeat");
-    assert!(beats.len() > 2, "{lines:#?}");
+    assert_eq!(lines.last().unwrap(), "end how=poweroff");
+
+    // Without a time limit, because the guest skips the beats for which it gets no processor.
+    let guest = Guest::start(dir.path(), "heartbeat=50", &[]);
+    let beats: Vec<_> = (0..10).map(|_| guest.wait_for("heartbeat")).collect();
     for (seq, beat) in (1..).zip(&beats) {
         assert_eq!(field(beat, "seq"), seq);
     }
@@ -134,7 +144,6 @@ fn it_says_who_it_is_beats_and_powers_off() {
     for (periods, &time) in (0..).zip(&times) {
         assert!(time >= periods * 50_000_000, "{times:?}");
     }
-    assert_eq!(lines.last().unwrap(), "end how=poweroff");
 }
 
 #[test]
@@ -201,20 +210,21 @@ fn a_second_boot_finds_what_the_first_wrote_and_a_hole_where_one_was_made() {
         "-device",
         "virtio-blk-pci,drive=d,disable-legacy=on",
     ];
-    let lines = Guest::start(dir.path(), "blk=rate:100,flush:20 for=4000", &args).finish();
+    let guest = Guest::start(dir.path(), "blk=rate:100,flush:20", &args);
     assert_eq!(
-        with(&lines, "blk-verify"),
-        ["blk-verify device=0 blocks=256 last=0 complete=0 empty=256 bad=0 run=0"]
+        guest.wait_for("blk-verify"),
+        "blk-verify device=0 blocks=256 last=0 complete=0 empty=256 bad=0 run=0"
     );
-    let written = with(&lines, "blk writes")
-        .last()
-        .expect("a report")
-        .to_string();
+    // Until it has begun to overwrite its blocks.
+    let written = loop {
+        let report = guest.wait_for("blk writes");
+        if field(&report, "last") > 256 {
+            break report;
+        }
+    };
+    guest.terminate();
     let acknowledged = field(&written, "last");
-    assert!(
-        acknowledged > 20 && field(&written, "verified") > 0,
-        "{written}"
-    );
+    assert!(field(&written, "verified") > 0, "{written}");
     for key in ["lost", "repeated", "errors"] {
         assert_eq!(field(&written, key), 0, "{written}");
     }
@@ -241,7 +251,9 @@ fn a_second_boot_finds_what_the_first_wrote_and_a_hole_where_one_was_made() {
     file.write_all_at(&[0; 4096], 7 * 4096).unwrap();
     file.write_all_at(&[0; 512], 8 * 4096 + 512).unwrap();
     let (after, complete, bad) = verify("the third boot's verdict");
-    assert_eq!((after, complete, bad), (last, 6, 1));
+    // The newest writes may have been in those two blocks.
+    let newest = (1..=last).rfind(|write| !matches!(write % 256, 7 | 8));
+    assert_eq!((Some(after), complete, bad), (newest, 6, 1));
 }
 
 #[test]
