@@ -61,6 +61,10 @@ pub fn keep_earlier_moves(state: &State, plan: &mut DrainPlan) {
     let Some(earlier) = state.drain_plan(plan.node) else {
         return;
     };
+    // A worker's own plan may name other VMs only by repeating the recorded moves, which older leaders deny too.
+    if plan.node.is_worker() && (earlier.way == DrainWay::Home || !state.has_level_5()) {
+        return;
+    }
     let planned: BTreeSet<GuestId> = plan.moves.iter().map(|one| one.guest).collect();
     let unplanned = earlier
         .moves
@@ -68,22 +72,27 @@ pub fn keep_earlier_moves(state: &State, plan: &mut DrainPlan) {
         .filter(|one| !planned.contains(&one.guest));
     let moved = unplanned.filter_map(|one| {
         let guest = state.guest(one.guest)?;
-        match (earlier.way, owner(guest)) {
+        let target = match (earlier.way, owner(guest)) {
             // One that is stopped or on a third node may be back on its target by the time of the restore.
             (DrainWay::Out, _) if is_continued && guest.ownership.hosts().ne([plan.node]) => {
-                Some(one.clone())
+                one.target
             }
             (DrainWay::Home, Owner::Node { node, epoch })
                 if node != plan.node && one.epoch == Some(epoch) =>
             {
-                Some(PlannedMove {
-                    target: node,
-                    epoch: None,
-                    ..one.clone()
-                })
+                node
             }
-            _ => None,
-        }
+            // Its migration back may fail.
+            (DrainWay::Home, Owner::Moving(handoff)) if handoff.target == plan.node => {
+                handoff.source
+            }
+            _ => return None,
+        };
+        Some(PlannedMove {
+            target,
+            epoch: None,
+            ..one.clone()
+        })
     });
     let room = limits::MAX_PLANNED_MOVES.saturating_sub(plan.moves.len());
     plan.moves.extend(moved.take(room));
@@ -100,7 +109,10 @@ pub fn skipped_by<'a>(state: &'a State, restore: &DrainPlan) -> Vec<&'a Guest> {
         .filter(|one| !called.contains(&one.guest));
     skipped
         .filter_map(|one| state.guest(one.guest))
-        .filter(|guest| guest.ownership.hosts().all(|host| host != restore.node))
+        .filter(|guest| {
+            let destination = guest.ownership.hosts().last();
+            destination.or_else(|| state.volume_node(guest)) != Some(restore.node)
+        })
         .collect()
 }
 

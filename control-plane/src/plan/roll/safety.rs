@@ -136,7 +136,7 @@ impl Safety {
                 reasons.push(format!("node {name} is not ready"));
             } else if !node.is_open {
                 reasons.push(format!(
-                    "node {name} is cordoned or being drained; run `godwit node restore {name}`, or uncordon it, first"
+                    "node {name} is cordoned or being drained; first run `godwit node restore {name}` or uncordon it"
                 ));
             }
             // The roll would wait for these after the maintenance.

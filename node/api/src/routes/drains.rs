@@ -245,7 +245,7 @@ pub(in super::super) async fn restore(
         };
         for guest in skipped_by(state, &plan) {
             state.access.warn(format!(
-                "VM {} does not migrate back: it is stopped, or has migrated since the drain",
+                "VM {} does not migrate back: it is stopped, is migrating, or has migrated since the drain",
                 guest.meta.name
             ));
         }

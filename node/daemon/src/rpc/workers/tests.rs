@@ -1,8 +1,11 @@
 //! The rights of a worker that depend on the state. The table of all requests is in the tests of `peer_rpc`.
 
 use godwit_control_plane::workload::Workload;
-use godwit_proto::cluster::{AbortCause, FeatureLevel, NodeReport, RaiseLevel};
+use godwit_proto::cluster::{
+    AbortCause, DrainPlan, FeatureLevel, NodeReport, PlannedMove, RaiseLevel,
+};
 use godwit_proto::id::{IdentityId, OperationId, PoolId, TargetId};
+use godwit_proto::migrate::Terms;
 
 use super::*;
 use crate::fixtures::{self, cordon, empty_cluster, join, size};
@@ -110,6 +113,42 @@ fn a_worker_proposes_nothing_about_other_nodes_or_their_vms() {
     assert_eq!(own.header.actor, "node node-1");
     own.header.identity = Some(IdentityId::from_bytes([1; 16]));
     assert!(screen_entry(&workload.state, worker, &mut own).is_err());
+}
+
+#[test]
+fn a_workers_drain_names_another_nodes_vm_only_by_repeating_a_recorded_move() {
+    let (mut workload, node) = cluster_with_worker();
+    let guest = workload.state.guests().next().unwrap().id;
+    let drain = |number, target| {
+        let operation = OperationId::from_bytes([number; 16]);
+        let plan = DrainPlan {
+            node,
+            operation,
+            way: DrainWay::Out,
+            terms: Terms::default(),
+            parallel: None,
+            moves: vec![PlannedMove {
+                guest,
+                target,
+                epoch: None,
+                departure: None,
+            }],
+        };
+        Command::Node(NodeCommand::Drain {
+            node,
+            operation,
+            plan: Some(Box::new(plan)),
+            use_reserve: false,
+            stopped_vms: false,
+            move_replicas: false,
+            stop_blocked_s: None,
+        })
+    };
+    let [first, second] = [7, 8].map(|number| NodeId::from_bytes([number; 16]));
+    assert!(!allows(&workload, node, drain(1, first)));
+    workload.apply(drain(1, first)).unwrap();
+    assert!(allows(&workload, node, drain(2, first)));
+    assert!(!allows(&workload, node, drain(2, second)));
 }
 
 #[test]
