@@ -115,7 +115,7 @@ impl<'a> Change<'a> {
         if let Some(warning) = boot_warning(&guest, &config.template) {
             api.access.warn(warning);
         }
-        if let Some(warning) = maximum_warning(&guest, &config.template) {
+        for warning in maximum_warnings(&guest, &config.template) {
             api.access.warn(warning);
         }
         let selector = &config.template.node_selector;
@@ -371,19 +371,26 @@ fn boot_warning(guest: &Guest, wanted: &GuestTemplate) -> Option<String> {
 }
 
 /// A VM may outgrow its maxima with a restart, so only a new one that is too small is a mistake.
-fn maximum_warning(guest: &Guest, wanted: &GuestTemplate) -> Option<String> {
+fn maximum_warnings(guest: &Guest, wanted: &GuestTemplate) -> Vec<String> {
     let (old, new) = (GuestConfig::of(guest).template.hardware, &wanted.hardware);
-    let what = if new.max_vcpus != old.max_vcpus && (1..wanted.vcpus).contains(&new.max_vcpus) {
-        "vCPUs"
-    } else if new.max_memory_bytes != old.max_memory_bytes
-        && (1..wanted.memory_bytes).contains(&new.max_memory_bytes)
-    {
-        "memory"
-    } else {
-        return None;
-    };
+    let maxima = [
+        (
+            "vCPUs",
+            old.max_vcpus.into(),
+            new.max_vcpus.into(),
+            wanted.vcpus.into(),
+        ),
+        (
+            "memory",
+            old.max_memory_bytes,
+            new.max_memory_bytes,
+            wanted.memory_bytes,
+        ),
+    ];
     let name = &guest.meta.name;
-    Some(format!(
-        "the maximum for the {what} of VM {name} is below its size, so its size is the maximum"
-    ))
+    maxima
+        .into_iter()
+        .filter(|(_, old, new, size)| old != new && (1..*size).contains(new))
+        .map(|(what, ..)| format!("the maximum for the {what} of VM {name} is below its size, and is raised to it at each start"))
+        .collect()
 }

@@ -554,7 +554,7 @@ impl BringBack {
             if error.code() != ErrorCode::NotFound {
                 return error;
             }
-            let text = format!("a cordon or a drain has canceled the restore of node {name}");
+            let text = format!("another command has canceled the restore of node {name}");
             CodedError::new(ErrorCode::Cancelled, text)
         })?;
         let guests = status.guests.iter();

@@ -210,8 +210,10 @@ fn move_to(session: &Session, volume: &Volume, pool: &Pool, wait: Wait) -> Resul
 fn scrub(session: &Session, name: &str, wait: Wait) -> Result<(), CodedError> {
     let before = &session.get::<Volume>(name)?;
     session.change(session.client.scrub_volume(name))?;
+    let (project, local) = cluster::project_name::split(&before.name);
+    let operation = cluster::project_name::join(project, &format!("scrub-{local}"));
     let how = format!(
-        "`godwit volume show {name}` shows the result, and `godwit operation cancel scrub-{name}` cancels it"
+        "`godwit volume show {name}` shows the result, and `godwit operation cancel {operation}` cancels it"
     );
     let subject = Subject::Scrub(before);
     let (status, volume) = follow(session, subject, before, wait, &how, |found| {

@@ -26,7 +26,7 @@ pub(super) struct ResizeArgs {
 }
 
 impl ResizeArgs {
-    /// Returns the response to the change. `has_more` tells that the command makes other changes afterward.
+    /// Returns the response to the change. `has_more` means that the command makes other changes afterward.
     pub(super) fn run(
         self,
         session: &Session,
@@ -86,7 +86,8 @@ impl ResizeArgs {
                 .and_then(|()| resize(&guest.id))
         };
         resized.map_err(|error| match has_more {
-            true => error.causing("the settings besides the size were not changed"),
+            true => error
+                .causing("the resize has not completed, so the other settings were not changed"),
             false => error,
         })
     }

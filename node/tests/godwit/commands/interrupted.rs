@@ -152,5 +152,5 @@ fn a_resize_that_migrates_says_which_settings_an_interruption_leaves_unchanged()
     daemon.ok("operation cancel migration-web");
     let late = daemon.run(&format!("{set} --timeout 0"));
     assert_eq!(late.code, 44, "{late:?}");
-    assert_contains(&late.stderr, "besides the size were not changed");
+    assert_contains(&late.stderr, "the other settings were not changed");
 }
