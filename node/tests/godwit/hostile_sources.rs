@@ -32,7 +32,7 @@ use crate::support::{PATIENCE, in_lanes, names};
 const MOST_BYTES: u64 = (16 + 2) << 20;
 /// How long a peer floods.
 const FLOOD: Duration = Duration::from_secs(5);
-/// Targets that are lied to at once. Most of them wait for seconds for a source that does not leave.
+/// How many targets are tested concurrently. Most of them wait for seconds for a source that does not leave.
 const AT_ONCE: usize = 12;
 
 /// What a source does wrong.

@@ -207,6 +207,17 @@ fn a_leased_guest_runs_with_a_proof_stops_without_and_goes_on_with_the_next() {
 }
 
 #[test]
+fn a_leased_guest_starts_with_its_first_proof() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_process, mut client) = process(dir.path(), "one");
+    client.mandate(mandate(5, Origin::Fresh)).unwrap();
+    client.create(&spec()).unwrap();
+    client.start().unwrap();
+    client.prove(proof(5, PATIENCE)).unwrap();
+    assert_eq!(state(&mut client), GuestState::Running);
+}
+
+#[test]
 fn a_guest_that_cannot_be_started_elsewhere_needs_no_proof() {
     let dir = tempfile::tempdir().unwrap();
     let (_process, mut client) = process(dir.path(), "one");

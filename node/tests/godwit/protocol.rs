@@ -119,7 +119,7 @@ fn every_client_hears_of_the_end_and_the_process_has_its_exit_code() {
     let process = process(dir.path());
     let mut first = process.client().unwrap();
     let mut second = process.client().unwrap();
-    // Only a connection that the process has accepted is told.
+    // Only a connection that the process has accepted is notified.
     assert_refused(second.stats(), ErrorCode::WrongState);
     let mut crashing = spec();
     crashing.boot.cmdline = Some("for=200 end=triple-fault".into());

@@ -18,7 +18,7 @@ const MAX_SOURCES: usize = 64;
 /// Forwards what comes to its address, and the answers. Ends when dropped.
 pub(crate) struct Relay {
     address: SocketAddr,
-    /// The bytes that still pass, in both directions together. At 0 the relay is cut.
+    /// The bytes that still pass, in both directions together. At 0 it drops all packets.
     allowance: Arc<AtomicUsize>,
     _thread: Background,
 }
@@ -29,7 +29,7 @@ impl Relay {
         Self::cut_after(target, usize::MAX)
     }
 
-    /// A relay that cuts itself after `bytes`, so that the cut cannot come too late for a transfer that is larger.
+    /// A relay that drops all packets after `bytes`, so that the fault cannot come too late for a larger transfer.
     pub(crate) fn cut_after(target: &str, bytes: usize) -> Self {
         let target: SocketAddr = target.parse().unwrap();
         let socket = bind();

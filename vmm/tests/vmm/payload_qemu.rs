@@ -132,7 +132,7 @@ fn it_says_who_it_is_beats_and_powers_off() {
     assert_eq!(with(&lines, "smp"), ["smp online=2"]);
     assert_eq!(lines.last().unwrap(), "end how=poweroff");
 
-    // Without a time limit, because the guest skips the beats for which it gets no processor.
+    // Without a time limit, because the guest skips the beats for which it gets no CPU time.
     let guest = Guest::start(dir.path(), "heartbeat=50", &[]);
     let beats: Vec<_> = (0..10).map(|_| guest.wait_for("heartbeat")).collect();
     for (seq, beat) in (1..).zip(&beats) {

@@ -369,7 +369,7 @@ impl Hub {
     pub(super) async fn leader_among(&self, some: &[u8]) -> Replica {
         eventually(async || {
             let mut replicas = Vec::from_iter(some.iter().map(|number| self.replica(*number)));
-            // A replaced leader that is cut off takes the whole deadline to fail.
+            // A replaced leader in a partition takes the whole deadline to fail.
             replicas.sort_by_cached_key(|replica| Reverse(replica.role().borrow().term));
             for replica in replicas {
                 if replica.role().borrow().am_leader && replica.linearize().await.is_ok() {

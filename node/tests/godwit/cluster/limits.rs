@@ -70,7 +70,7 @@ fn after_a_cold_start_vms_start_by_priority() {
     }
     cluster.lab.kill_node(0);
     cluster.start(0);
-    // Events keep the order, however rarely this thread gets to look.
+    // Events keep the order, however rarely this thread polls.
     let starts = cluster.until("all VMs have restarted", |cluster| {
         let events = cluster.api(0).events(EventFilter::default()).wait().ok()?;
         let starts = events.items.iter().filter_map(|event| {

@@ -245,7 +245,7 @@ fn a_guest_is_reached_after_a_move_without_its_daemon_and_after_its_node_is_lost
 }
 
 #[test]
-fn a_guest_goes_round_the_hosts_under_later_epochs_and_the_network_between_follows_it() {
+fn each_migration_raises_the_epoch_and_updates_the_bridge_between_the_hosts() {
     if !in_own_namespaces_with_bridge() {
         return;
     }

@@ -4,7 +4,7 @@ use std::thread;
 
 use super::Cluster;
 
-/// What each VM does: next to nothing, so that two processors of the host run all of them in software, too.
+/// What each VM does: almost nothing, so that two CPUs can run all of them, also in the emulator.
 const IDLES: &str = "heartbeat=1000 tick=100000";
 
 #[test]

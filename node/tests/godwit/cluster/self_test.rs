@@ -61,22 +61,26 @@ fn the_self_test_visits_each_node_and_deletes_its_vm_also_when_interrupted() {
     assert_eq!(last["code"], ErrorCode::Cancelled.exit_code(), "{last}");
     assert_eq!(vms(), 0);
 
-    cluster.run(1, "node cordon a");
-    assert_steps(
-        doctor(),
-        &[
-            ("ok", "on b"),
-            ("note", "skipped node a, which is cordoned"),
-            ("ok", "b to c"),
-            ("ok", "c to b"),
-            ("ok", "no longer exists"),
-        ],
-    );
-    assert_eq!(vms(), 0);
+    let texts = [
+        "on b",
+        "b to a",
+        "a to b",
+        "b to c",
+        "c to b",
+        "no longer exists",
+    ];
+    assert_steps(doctor(), &texts.map(|text| ("ok", text)));
 
-    for node in ["b", "c"] {
+    for node in ["a", "c"] {
         cluster.run(1, &format!("node cordon {node}"));
     }
+    let skipped = ("note", "which is cordoned");
+    assert_steps(
+        doctor(),
+        &[("ok", "on b"), skipped, skipped, ("ok", "no longer exists")],
+    );
+    assert_eq!(vms(), 0);
+    cluster.run(1, "node cordon b");
     assert_steps(
         doctor(),
         &[("ok", "no longer exists"), ("problem", "cordoned")],

@@ -182,7 +182,7 @@ impl BlkTask {
             if self.survey.finished() {
                 return self.begin(cpu, now);
             }
-            // Many at once, because each round trip takes milliseconds on a busy host.
+            // Concurrent requests, because each round trip takes milliseconds on a busy host.
             let first = self.unread;
             while self.unread < self.blocks && self.send(Request::Survey { index: self.unread }) {
                 self.unread += 1;
