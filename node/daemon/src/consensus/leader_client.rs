@@ -113,9 +113,7 @@ impl LeaderClient {
         let (mut next, mut pauses, mut was_redirected) = (0, 0, false);
         let direct = request.clone().into();
         // A heartbeat tries both routes by itself.
-        let mut relay = self
-            .relay()
-            .filter(|_| !matches!(request, LeaderRequest::Heartbeat(_)));
+        let mut may_relay = !matches!(request, LeaderRequest::Heartbeat(_));
         loop {
             let now = Instant::now();
             if now >= deadline {
@@ -128,9 +126,15 @@ impl LeaderClient {
                 tokio::time::sleep(REPLACED_GRACE).await;
                 Instant::now() < deadline
             };
-            let response = match (self.candidate(&mut next), relay.take()) {
+            // Also after an election: an attempt on the broken direct link would use up the deadline.
+            let relay = self.relay().filter(|_| may_relay);
+            let response = match (self.candidate(&mut next), relay) {
                 (Some(Leader::Me), _) => Ok(answer_here().await),
-                (_, Some(voter)) => self.ask_through(&voter, request, within).await,
+                (_, Some(voter)) => {
+                    let asked = self.ask_through(&voter, request, within).await;
+                    may_relay = asked.is_ok();
+                    asked
+                }
                 (Some(Leader::Other(peer)), None) => {
                     let asked = tokio::select! {
                         asked = self.peers.call(&peer, &direct, within) => asked,
