@@ -12,7 +12,7 @@ use crate::migrate_modes::{has_post_copy, slow_post_copy};
 use crate::moving::{
     Hold, MEMORY_CHECK, SMALL_CHECK, assert_all_memory_intact, assert_healthy,
     assert_memory_intact, migrate, move_slowly, mover, page_bytes, receipt_of, receive,
-    receive_next, request, run, run_idle, run_with_chaos, until_progress,
+    receive_next, report, request, run, run_idle, run_with_chaos, until_progress,
 };
 use crate::peer::{dial, runtime};
 use crate::relay::Relay;
@@ -128,13 +128,14 @@ fn memory_that_follows_goes_on_by_what_is_left_when_one_way_is_cut_and_stays_so(
     let dir = &*temp_dir();
     for cut_first in [false, true] {
         let name = if cut_first { "first" } else { "second" };
-        let source = run_idle(dir, name, 16);
+        // It leaves most pages untouched, or it could fetch the lost ones over the other address before the fault is detected.
+        let cmdline =
+            "tick=10000 every=50 check=1M,rate:500,verify:30000 dirty=24M,rate:1,entropy:100";
+        let mut source = run(dir, name, "1", cmdline);
+        report(&mut source, "dirty id=", "filled");
         let (mut target, [one, other], token) = receive_at_two(dir, &format!("{name}.token"), "");
         // The first address also carries the state. The second carries nothing until the guest runs at the target.
-        let relay = match cut_first {
-            true => Relay::cut_after(&one, 2 << 20),
-            false => Relay::cut_after(&other, 512 << 10),
-        };
+        let relay = Relay::cut_after(if cut_first { &one } else { &other }, 3 << 20);
         let to = match cut_first {
             true => format!("{},{other}", relay.address()),
             false => format!("{one},{}", relay.address()),
