@@ -30,7 +30,9 @@ impl Cluster {
         let dir = tempfile::tempdir().unwrap();
         // Beside the program lies what its guest processes try.
         let program = dir.path().join("godwit");
-        fs::copy(MISBEHAVING, &program).unwrap();
+        if fs::hard_link(MISBEHAVING, &program).is_err() {
+            fs::copy(MISBEHAVING, &program).unwrap();
+        }
         let mut lab = Lab::new(Options {
             daemon_options: options.iter().map(|&option| option.into()).collect(),
             fast_leases: false,

@@ -226,8 +226,8 @@ fn no_source_goes_against_the_arrows() {
 
 /// The Raft library stays behind the module that stands for it.
 fn check_raft(path: &str, text: &str) -> Violations {
-    let code = code_only(text);
-    let names_it = words(&code).any(|(_, word)| word == "openraft");
+    let names_it =
+        text.contains("openraft") && words(&code_only(text)).any(|(_, word)| word == "openraft");
     let is_outside = !path.starts_with("control-plane/raft/src/") || path.contains("/store/");
     let found = (names_it && is_outside).then(|| format!("{path}: names openraft"));
     found.into_iter().collect()

@@ -52,6 +52,9 @@ const PLACES: [&str; 6] = [
 ];
 
 fn check_unsafe(path: &str, text: &str) -> Violations {
+    if !text.contains("unsafe") {
+        return Vec::new();
+    }
     let code = code_only(text);
     let lines: BTreeSet<_> = words(&code)
         .filter(|(_, word)| *word == "unsafe")
@@ -97,8 +100,9 @@ fn check_finished(path: &str, text: &str) -> Violations {
     let code = code_only(text);
     let tests = test_lines(&code);
     let mut violations = Vec::new();
+    let present = Vec::from_iter(NOT_FINISHED.into_iter().filter(|word| code.contains(word)));
     for (line, text) in code.lines().enumerate() {
-        let found = NOT_FINISHED.iter().filter(|word| match **word {
+        let found = present.iter().filter(|word| match **word {
             "unwrap" => text.contains(".unwrap()"),
             word => {
                 words(text).any(|(_, found)| found == word) && text.contains(&format!("{word}!"))
@@ -114,6 +118,9 @@ fn check_finished(path: &str, text: &str) -> Violations {
 /// A borrow of what a watch holds is a read lock. Under a name it lives on, and whoever then asks for the same
 /// again waits for ever, if somebody came in between who wants to write.
 fn check_borrows(path: &str, text: &str) -> Violations {
+    if !text.contains(".borrow") {
+        return Vec::new();
+    }
     let code = code_only(text);
     let tests = test_lines(&code);
     let lines = code.lines().enumerate().filter(|(line, text)| {
@@ -161,6 +168,9 @@ fn check_places(path: &str, text: &str) -> Violations {
 fn test_files(sources: &[Source]) -> BTreeSet<String> {
     let mut declared = Vec::new();
     for source in sources {
+        if !source.text.contains("#[cfg(test)]") {
+            continue;
+        }
         let folder = match source.path.rsplit_once('/') {
             Some((folder, "mod.rs" | "lib.rs" | "main.rs")) => folder,
             _ => source.path.trim_end_matches(".rs"),

@@ -233,7 +233,7 @@ fn check_damage(part: Part, fault: Fault, seed: usize, asks_restic: bool) {
 
 fn check_table(seed: usize, asks_restic: impl Fn(Fault) -> bool) {
     use Part::*;
-    for part in [
+    const PARTS: [Part; 10] = [
         Config,
         Key,
         Index,
@@ -244,11 +244,20 @@ fn check_table(seed: usize, asks_restic: impl Fn(Fault) -> bool) {
         TreePack,
         PackHeader,
         UnusedPack,
-    ] {
+    ];
+    // In one thread, this would outlast all other tests of the crate.
+    std::thread::scope(|scope| {
         for fault in FAULTS {
-            check_damage(part, fault, seed, asks_restic(fault));
+            let asks_restic = asks_restic(fault);
+            let check = move || {
+                for part in PARTS {
+                    check_damage(part, fault, seed, asks_restic);
+                }
+            };
+            let thread = std::thread::Builder::new().name(format!("{fault:?}"));
+            thread.spawn_scoped(scope, check).unwrap();
         }
-    }
+    });
 }
 
 #[test]

@@ -1,14 +1,15 @@
 //! Images that are made here, so that the tests need no other program.
 
 use std::fs::{self, File};
+use std::ops::ControlFlow;
 use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
 use godwit_image::inspect::ImageFormat;
-use godwit_image::{Source, clone_file, grow, inspect};
+use godwit_image::{Source, clone_file, grow, inspect, to_raw};
 use rustix::time::{ClockId, clock_gettime};
 
-use crate::{Images, convert, read, taken};
+use crate::{Images, limits, read, taken};
 
 /// A qcow2 of version 3 with clusters of 64 KiB: the header, the two tables, then `clusters` of a disk that begins with them.
 pub(crate) fn qcow2(size: u64, clusters: &[&[u8]]) -> Vec<u8> {
@@ -47,12 +48,17 @@ fn a_qcow2_becomes_a_sparse_disk() {
         (ImageFormat::Qcow2, Some(1 << 30))
     );
     assert_eq!(info.data_bytes, Some(3 * (64 << 10)));
-    let disk = convert(&images.path("a"), 1 << 30).unwrap();
-    assert!(
-        disk.len() == 1 << 30
-            && disk.starts_with(b"first")
-            && disk[128 << 10..].starts_with(b"third")
-    );
+    let disk = tempfile::tempfile().unwrap();
+    let source = Source::open(&images.path("a")).unwrap();
+    let size = to_raw(&source, &disk, &limits(1 << 30), &mut |_, _| {
+        ControlFlow::Continue(())
+    });
+    assert_eq!(size.unwrap(), 1 << 30);
+    assert_eq!(disk.metadata().unwrap().len(), 1 << 30);
+    assert!(taken(&disk) < 16 << 20);
+    let mut start = vec![0; 192 << 10];
+    disk.read_exact_at(&mut start, 0).unwrap();
+    assert!(start.starts_with(b"first") && start[128 << 10..].starts_with(b"third"));
 }
 
 #[test]
