@@ -1,7 +1,7 @@
 //! Finds the leader and sends requests to it.
 
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures_util::future::{FusedFuture, FutureExt};
@@ -41,8 +41,7 @@ pub struct LeaderClient {
     hint: Mutex<Option<Peer>>,
     /// The leader that the role named last. A new one replaces the hint.
     elected: Mutex<Option<NodeId>>,
-    /// The voter that relayed the last heartbeat, if the leader did not answer directly.
-    relay: Mutex<Option<Peer>>,
+    relays: Mutex<Relays>,
     /// Counts failed heartbeats. One that is only late must not select another voter: each connection is kept alive for good,
     /// so a brief overload would leave every node connected to every voter.
     relay_turn: AtomicUsize,
@@ -54,6 +53,53 @@ pub struct LeaderClient {
 pub(crate) enum Leader {
     Me,
     Other(Peer),
+}
+
+/// What heartbeats have shown about the route to the leader.
+#[derive(Default)]
+struct Relays {
+    /// The voter that relayed the last heartbeat, if the leader did not answer directly.
+    current: Option<Peer>,
+    /// The voter that relayed heartbeats until it lost its leader. Requests still use it, because the same leader may
+    /// win the election. Heartbeats try the voters in turn, because this one may be partitioned.
+    during_election: Option<Peer>,
+}
+
+impl Relays {
+    fn heartbeat_answered(&mut self, relay: Option<Peer>) {
+        (self.current, self.during_election) = (relay, None);
+    }
+
+    /// `knows_no_leader` is whether the voter that was asked has responded that it cannot reach a leader.
+    fn heartbeat_failed(&mut self, knows_no_leader: bool) {
+        if let Some(voter) = self.current.take() {
+            self.during_election = knows_no_leader.then_some(voter);
+        }
+    }
+}
+
+/// Whether the attempts of one request go through a relay. One attempt on a broken direct link uses up the deadline, so a
+/// request keeps its relay for as long as that responds.
+struct Route {
+    may_relay: bool,
+}
+
+impl Route {
+    fn of(request: &LeaderRequest) -> Self {
+        // A heartbeat tries both routes by itself.
+        let may_relay = !matches!(request, LeaderRequest::Heartbeat(_));
+        Self { may_relay }
+    }
+
+    fn relay(&self, relays: &Relays) -> Option<Peer> {
+        let voter = relays.current.as_ref().or(relays.during_election.as_ref());
+        voter.filter(|_| self.may_relay).cloned()
+    }
+
+    /// Records the result of an attempt through the relay.
+    fn record<E>(&mut self, result: &Result<PeerResponse, E>) {
+        self.may_relay = result.is_ok();
+    }
 }
 
 impl LeaderClient {
@@ -86,7 +132,7 @@ impl LeaderClient {
             backoff,
             hint: Mutex::default(),
             elected: Mutex::default(),
-            relay: Mutex::default(),
+            relays: Mutex::default(),
             relay_turn: AtomicUsize::new(0),
             first,
         }
@@ -112,8 +158,7 @@ impl LeaderClient {
         let mut reason = no_leader("no known leader");
         let (mut next, mut pauses, mut was_redirected) = (0, 0, false);
         let direct = request.clone().into();
-        // A heartbeat tries both routes by itself.
-        let mut may_relay = !matches!(request, LeaderRequest::Heartbeat(_));
+        let mut route = Route::of(request);
         loop {
             let now = Instant::now();
             if now >= deadline {
@@ -126,13 +171,12 @@ impl LeaderClient {
                 tokio::time::sleep(REPLACED_GRACE).await;
                 Instant::now() < deadline
             };
-            // Also after an election: an attempt on the broken direct link would use up the deadline.
-            let relay = self.relay().filter(|_| may_relay);
+            let relay = route.relay(&locked(&self.relays));
             let response = match (self.candidate(&mut next), relay) {
                 (Some(Leader::Me), _) => Ok(answer_here().await),
                 (_, Some(voter)) => {
                     let asked = self.ask_through(&voter, request, within).await;
-                    may_relay = asked.is_ok();
+                    route.record(&asked);
                     asked
                 }
                 (Some(Leader::Other(peer)), None) => {
@@ -180,7 +224,7 @@ impl LeaderClient {
     }
 
     /// Sends a heartbeat to the leader, and also through a voter if the leader is slow to answer. If the voter's answer is
-    /// first, other requests take that route too, until the next heartbeat.
+    /// first, other requests take that route too, until the next heartbeat or, in an election, the next successful one.
     ///
     /// # Errors
     /// No leader answers in time.
@@ -193,6 +237,7 @@ impl LeaderClient {
         let within = HEARTBEAT_TIME + backoff.window();
         let (deadline, before) = (Instant::now() + within, self.relay());
         let direct = self.ask(request, false, deadline, Duration::ZERO, answer_here);
+        let knows_no_leader = AtomicBool::new(false);
         let relayed = async {
             let delay = match before {
                 // A relayed response would cancel the handshake with a new leader, which is busy with those of all other nodes.
@@ -202,6 +247,8 @@ impl LeaderClient {
             tokio::time::sleep(delay).await;
             let voter = before.clone().or_else(|| self.next_relay())?;
             let response = self.ask_through(&voter, request, within).await.ok()?;
+            let is_declined = matches!(response, PeerResponse::NotLeader(_));
+            knows_no_leader.store(is_declined, Ordering::Relaxed);
             matches!(response, PeerResponse::Heartbeat(_)).then_some((voter, response))
         };
         let mut relayed = std::pin::pin!(relayed.fuse());
@@ -228,7 +275,11 @@ impl LeaderClient {
                 tracing::warn!(voter = %voter.address, "the leader does not respond to this node; using a voter as a relay");
             }
         }
-        *locked(&self.relay) = relay;
+        if response.is_ok() {
+            locked(&self.relays).heartbeat_answered(relay);
+        } else {
+            locked(&self.relays).heartbeat_failed(knows_no_leader.load(Ordering::Relaxed));
+        }
         response
     }
 
@@ -250,7 +301,7 @@ impl LeaderClient {
 
     /// The voter through which this node reaches the leader, if it cannot reach it directly.
     pub(crate) fn relay(&self) -> Option<Peer> {
-        locked(&self.relay).clone()
+        locked(&self.relays).current.clone()
     }
 
     /// The voters in turn, except for this node and the supposed leader.
@@ -399,6 +450,50 @@ fn no_leader(reason: &str) -> CodedError {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// A node whose last heartbeat was relayed, and the voter that did so.
+    fn relayed() -> (Relays, Option<Peer>) {
+        let voter = Some(Peer {
+            id: NodeId::from_bytes([1; 16]),
+            address: String::new(),
+        });
+        let mut relays = Relays::default();
+        relays.heartbeat_answered(voter.clone());
+        (relays, voter)
+    }
+
+    #[test]
+    fn a_request_keeps_its_relay_while_that_responds() {
+        let (relays, voter) = relayed();
+        let mut route = Route::of(&LeaderRequest::ReadRevision);
+        assert_eq!(route.relay(&relays), voter);
+        route.record::<()>(&Ok(PeerResponse::NotLeader(None)));
+        assert_eq!(route.relay(&relays), voter);
+        route.record(&Err(()));
+        assert_eq!(route.relay(&relays), None);
+
+        let heartbeat = Route::of(&LeaderRequest::Heartbeat(Vec::new()));
+        assert_eq!(heartbeat.relay(&relays), None);
+    }
+
+    #[test]
+    fn requests_keep_their_relay_when_heartbeats_fail_in_an_election() {
+        let route = Route::of(&LeaderRequest::ReadRevision);
+        let (mut relays, voter) = relayed();
+        // The second heartbeat tries another voter, which is unreachable.
+        for knows_no_leader in [true, false] {
+            relays.heartbeat_failed(knows_no_leader);
+            assert_eq!(route.relay(&relays), voter);
+            assert_eq!(relays.current, None);
+        }
+        relays.heartbeat_answered(None);
+        assert_eq!(route.relay(&relays), None);
+
+        // A relay that does not respond is dropped.
+        let (mut relays, _) = relayed();
+        relays.heartbeat_failed(false);
+        assert_eq!(route.relay(&relays), None);
+    }
 
     #[test]
     fn nodes_that_lose_their_leader_spread_evenly_over_the_voters() {
