@@ -2,7 +2,9 @@
 
 use std::fs;
 use std::io::{ErrorKind, Write};
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::PermissionsExt;
+use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
@@ -10,7 +12,7 @@ use godwit_proto::api::{Guest, Network, Project, Resource, Rule, Volume};
 use serde_json::{Value, json};
 
 use super::Cluster;
-use crate::support::{GODWIT, PATIENCE, Running, assert_contains, items, say_skipped};
+use crate::support::{GODWIT, PATIENCE, assert_contains, items, say_skipped};
 
 const KINDS: [&str; 5] = ["project", "network", "rule", "volume", "vm"];
 
@@ -236,6 +238,15 @@ fn a_file_creates_resizes_and_migrates_vms_and_applies_again_without_writes() {
     a_killed_apply_is_completed_by_the_next(&cluster);
 }
 
+/// The two ends of a socket. A write to the second one blocks while the first one is open.
+fn full_socket() -> (UnixStream, OwnedFd) {
+    let (reader, mut writer) = UnixStream::pair().unwrap();
+    writer.set_nonblocking(true).unwrap();
+    while writer.write_all(&[0; 1024]).is_ok() {}
+    writer.set_nonblocking(false).unwrap();
+    (reader, writer.into())
+}
+
 fn a_killed_apply_is_completed_by_the_next(cluster: &Cluster) {
     const COUNT: usize = 20;
     let line =
@@ -250,20 +261,23 @@ fn a_killed_apply_is_completed_by_the_next(cluster: &Cluster) {
             .map(|vm| vm["id"].clone())
             .collect()
     };
-    let mut command = cluster.command(0, "apply -f many.yaml");
-    let mut first = Running::spawn(cluster.lab.dir(), &mut command);
-    first.line("+ VM many");
-    drop(first);
-    // The daemon may still commit the request that was in progress, so the second apply can meet a conflict.
+    // It blocks when it prints its first change, so no write is in progress when it is killed.
+    let (_reader, stdout) = full_socket();
+    let mut first = cluster
+        .command(0, "apply -f many.yaml")
+        .current_dir(cluster.lab.dir())
+        .stdout(stdout)
+        .spawn()
+        .unwrap();
+    cluster.until("the first VM is created", |_| !ids().is_empty());
+    first.kill().unwrap();
+    first.wait().unwrap();
     let begun = ids();
-    cluster.until("an apply succeeds", |cluster| {
-        godwit(cluster, "apply -f -", text.as_bytes())
-            .status
-            .success()
-    });
+    assert_eq!(begun.len(), 1);
+    assert_eq!(apply(cluster, &text).len(), COUNT - 1);
     let all = ids();
     assert_eq!(all.len(), COUNT);
-    assert!(!begun.is_empty() && begun.iter().all(|id| all.contains(id)));
+    assert!(all.contains(&begun[0]));
     assert!(apply(cluster, &text).is_empty());
 }
 

@@ -61,15 +61,23 @@ fn a_cpu_limit_applies_and_can_be_lifted() {
 
 #[test]
 fn after_a_cold_start_vms_start_by_priority() {
-    let mut cluster = Cluster::with_short_leases(1);
+    let mut cluster = Cluster::of(1);
     cluster.run(0, "cluster settings --boots-per-node 1 --boot-time 1");
     let vms = [("web", "10"), ("db", "200"), ("cache", "50")];
     for (name, priority) in vms {
         let options = format!("--start-priority {priority}");
         cluster.create_with(name, "heartbeat=1000", &options);
     }
+    // The node reports its VMs one at a time. The cordon holds the restarts until the last report, however late that is.
+    cluster.run(0, "node cordon a");
     cluster.lab.kill_node(0);
     cluster.start(0);
+    for (name, _) in vms {
+        cluster.until("the VM is reported as down", |cluster| {
+            cluster.vm(0, name)["node"].is_null()
+        });
+    }
+    cluster.run(0, "node uncordon a");
     // Events keep the order, however rarely this thread polls.
     let starts = cluster.until("all VMs have restarted", |cluster| {
         let events = cluster.api(0).events(EventFilter::default()).wait().ok()?;
