@@ -11,7 +11,8 @@ const SMALL: &str = "--memory 64M --dirty 8M --rate 1000";
 fn test_guests_are_moved_as_often_as_asked_and_measured() {
     claim(Load::VM);
     let dir = &*temp_dir();
-    let (target, to, token) = receive(dir, "token", "--bench --patience 5");
+    // The timeout also applies while the source boots and fills its next VM.
+    let (target, to, token) = receive(dir, "token", "--bench --patience 15");
     let bench = |more: &str| {
         let bench = format!("bench migrate --to {to} --token {token} {SMALL} {more}");
         godwit(dir, &bench)

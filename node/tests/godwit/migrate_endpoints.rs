@@ -129,6 +129,7 @@ fn memory_that_follows_goes_on_by_what_is_left_when_one_way_is_cut_and_stays_so(
     for cut_first in [false, true] {
         let name = if cut_first { "first" } else { "second" };
         // It leaves most pages untouched, or it could fetch the lost ones over the other address before the fault is detected.
+        // `a_link_that_is_cut_in_post_copy_is_made_again_and_no_page_is_lost` verifies the content of resent pages.
         let cmdline =
             "tick=10000 every=50 check=1M,rate:500,verify:30000 dirty=24M,rate:1,entropy:100";
         let mut source = run(dir, name, "1", cmdline);

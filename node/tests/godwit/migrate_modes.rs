@@ -272,12 +272,12 @@ fn a_guest_that_resets_while_its_memory_follows_starts_anew_where_it_is() {
         return;
     }
     let dir = &*temp_dir();
-    // Resets when 6 s have passed; its memory takes 8 s on this link.
-    let cmdline = "heartbeat=100 dirty=24M,rate:100,entropy:100 for=6000 end=reset";
+    // Only its clock can make the guest reset. It does so after 9 s, and its memory takes 12 s on this link.
+    let cmdline = "heartbeat=100 dirty=24M,rate:1,entropy:100 for=9000 end=reset";
     let mut source = run(dir, "a.sock", "2", cmdline);
     source.line("dirty id=0 cpu=1 filled=");
     let (mut target, to, token) = receive(dir, "token", "--socket b.sock");
-    let request = slow_post_copy(&to, &token, 3 << 20);
+    let request = slow_post_copy(&to, &token, 2 << 20);
     let moving = mover(dir, "a.sock", request);
     await_post_copy(dir, "a.sock");
     target.line("end how=reset");
@@ -302,7 +302,7 @@ fn a_link_that_is_cut_in_post_copy_is_made_again_and_no_page_is_lost() {
     until_progress(dir, "a.sock", |now| now["phase"] == "recovering");
     // The outage outlasts the first attempts to reconnect.
     thread::sleep(Duration::from_millis(500));
-    relay.mend();
+    relay.reconnect();
     let receipt = receipt_of(moving, true);
     // A stalled process causes another one.
     assert!(receipt["recoveries"].as_u64().unwrap() >= 1, "{receipt}");
@@ -382,7 +382,7 @@ fn a_guest_whose_memory_still_follows_is_not_changed_nor_moved_on() {
     assert_refused(snapshot, ErrorCode::WrongState);
     let onward = client.migrate(request(&onward, &onward_token));
     assert_refused(onward, ErrorCode::WrongState);
-    relay.mend();
+    relay.reconnect();
     receipt_of(moving, true);
     client.pause().unwrap();
     client.resume().unwrap();

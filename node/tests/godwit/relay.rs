@@ -58,7 +58,7 @@ impl Relay {
     }
 
     /// Forwards again.
-    pub(crate) fn mend(&self) {
+    pub(crate) fn reconnect(&self) {
         self.allowance.store(usize::MAX, Ordering::SeqCst);
     }
 }

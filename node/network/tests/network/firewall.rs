@@ -17,7 +17,7 @@ use crate::guests::{ask_gateway, dhcp, dhcp_client, is_silent, message};
 use crate::world::{Namespace, OUTSIDE, STRANGER, World, say_skipped};
 
 /// How long to wait for a packet that must arrive, and for one that must not.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 const SILENCE: Duration = Duration::from_millis(150);
 
 fn ips(number: u16) -> [IpAddr; 2] {
@@ -74,7 +74,7 @@ fn check(from: &Namespace, to: &Namespace, address: IpAddr, port: u16, expected:
         at.run(|| until("the port is free", bind))
     });
     server.set_read_timeout(Some(SILENCE)).unwrap();
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     let arrived = loop {
         let _ = client.send_to(&[0; 4000], (address, port));
         let arrived = server.recv(&mut [0; 8]).is_ok();
@@ -181,10 +181,10 @@ fn a_security_group_admits_only_its_rules_and_keeps_established_connections() {
     let host = &world.host;
     let [server, friend, other] = [10, 11, 12].map(|number| host.attach(BRIDGE, number));
     let listeners = [&server, &other].map(|at| at.run(|| TcpListener::bind("[::]:80").unwrap()));
-    let connect = |from: &Namespace, ip, patience| {
-        from.run(|| TcpStream::connect_timeout(&(ip, 80).into(), patience))
+    let connect = |from: &Namespace, ip, timeout| {
+        from.run(|| TcpStream::connect_timeout(&(ip, 80).into(), timeout))
     };
-    let mut old = connect(&other, ips(10)[0], PATIENCE).unwrap();
+    let mut old = connect(&other, ips(10)[0], TIMEOUT).unwrap();
     let (mut accepted, _) = listeners[0].accept().unwrap();
 
     let nics = Source::Nics([mac(11)].into());
@@ -198,8 +198,8 @@ fn a_security_group_admits_only_its_rules_and_keeps_established_connections() {
     let rules = unrelated(1000, Traffic::Tcp).chain(rules);
     apply(host, 10, &allowing(rules));
     for ip in ips(10) {
-        connect(&friend, ip, PATIENCE).unwrap();
-        connect(host, ip, PATIENCE).unwrap();
+        connect(&friend, ip, TIMEOUT).unwrap();
+        connect(host, ip, TIMEOUT).unwrap();
         check(&other, &server, ip, 53, true);
         connect(&other, ip, SILENCE).unwrap_err();
         check(&other, &server, ip, 54, false);
@@ -207,12 +207,12 @@ fn a_security_group_admits_only_its_rules_and_keeps_established_connections() {
     }
     apply(host, 10, &allowing([(Source::Any, Traffic::Icmp)]));
     connect(&friend, ips(10)[0], SILENCE).unwrap_err();
-    connect(&server, ips(12)[0], PATIENCE).unwrap();
+    connect(&server, ips(12)[0], TIMEOUT).unwrap();
     old.write_all(b"x").unwrap();
-    accepted.set_read_timeout(Some(PATIENCE)).unwrap();
+    accepted.set_read_timeout(Some(TIMEOUT)).unwrap();
     accepted.read_exact(&mut [0]).unwrap();
     apply(host, 10, &Policy::default());
-    connect(&other, ips(10)[0], PATIENCE).unwrap();
+    connect(&other, ips(10)[0], TIMEOUT).unwrap();
 }
 
 #[test]

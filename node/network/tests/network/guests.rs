@@ -8,6 +8,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use godwit_network::{mac, prefix6};
+use godwit_testkit::TIMEOUT;
 use socket2::{Domain, Socket, Type};
 use tokio::io::AsyncWriteExt;
 use tokio::runtime::Runtime;
@@ -17,8 +18,7 @@ use crate::world::{GUEST, HOST, Namespace, OUTSIDE, World, guest_address, say_sk
 const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 86, 0, 1);
 /// What the resolver outside answers to everything.
 const ELSEWHERE: [u8; 4] = [198, 51, 100, 7];
-/// How long to wait for a packet that must arrive, and for one that must not.
-const PATIENCE: Duration = godwit_testkit::TIMEOUT;
+/// How long to wait for a packet that must not arrive.
 const SILENCE: Duration = Duration::from_millis(300);
 
 /// A client's DHCP message.
@@ -33,9 +33,9 @@ pub(crate) fn message(card: [u8; 6], options: &[u8]) -> Vec<u8> {
     message
 }
 
-/// The next datagram and its sender; `None` if none comes within [`PATIENCE`].
+/// The next datagram and its sender; `None` if none comes within [`TIMEOUT`].
 pub(crate) fn receive(socket: &UdpSocket) -> Option<(Vec<u8>, SocketAddr)> {
-    receive_within(PATIENCE, socket)
+    receive_within(TIMEOUT, socket)
 }
 
 /// Whether no datagram comes.
@@ -226,8 +226,8 @@ pub(crate) fn ask_gateway(from: &Namespace, name: &str) -> Option<Vec<u8>> {
 }
 
 fn ask_tcp(server: IpAddr, query: &[u8]) -> Vec<u8> {
-    let mut stream = TcpStream::connect_timeout(&(server, 53).into(), PATIENCE).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    let mut stream = TcpStream::connect_timeout(&(server, 53).into(), TIMEOUT).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     let length = (query.len() as u16).to_be_bytes();
     stream.write_all(&[&length, query].concat()).unwrap();
     let mut length = [0; 2];
@@ -347,7 +347,7 @@ pub(crate) fn tell(place: &Namespace, address: SocketAddr) -> Runtime {
 /// What the server at this address tells; `None` if it is not reached.
 pub(crate) fn told(client: &Namespace, address: SocketAddr) -> Option<String> {
     client.run(|| {
-        let mut stream = TcpStream::connect_timeout(&address, PATIENCE).ok()?;
+        let mut stream = TcpStream::connect_timeout(&address, TIMEOUT).ok()?;
         let mut text = String::new();
         stream.read_to_string(&mut text).unwrap();
         Some(text)

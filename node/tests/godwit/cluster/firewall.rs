@@ -213,7 +213,7 @@ fn a_vm_keeps_its_vlan_and_security_group_through_a_migration_and_a_failover() {
     if !in_own_namespaces_with_bridge() {
         return;
     }
-    let mut cluster = Cluster::with_short_leases(3);
+    let mut cluster = Cluster::of(3);
     cluster.fails(0, "network create bad --bridge br0 --vlan 4095", "4094");
     let created = cluster
         .run(0, "network create lan --bridge br0 --vlan 20")

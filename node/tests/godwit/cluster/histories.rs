@@ -34,7 +34,7 @@ enum Fault {
     Kill,
     /// SIGSTOP to a daemon, which goes on later.
     Stop,
-    /// A node's wire is cut, and mended later.
+    /// A node's link goes down, and is restored later.
     Cut,
 }
 
@@ -69,7 +69,7 @@ fn strike(cluster: &mut Cluster, fault: Fault, random: &mut Random) {
         Fault::Cut => {
             cluster.nodes[victim].site.cut();
             thread::sleep(length);
-            cluster.nodes[victim].site.mend();
+            cluster.nodes[victim].site.reconnect();
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Migrations between the nodes of a cluster, and guest processes that stand still.
+//! Migrations between the nodes of a cluster, and VM processes that are paused.
 
 use godwit_proto::process::GuestState;
 use rustix::process::{Pid, Signal, kill_process};

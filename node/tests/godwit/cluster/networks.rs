@@ -203,7 +203,7 @@ fn a_guest_is_reached_after_a_move_without_its_daemon_and_after_its_node_is_lost
     if !in_own_namespaces_with_bridge() {
         return;
     }
-    let mut cluster = Cluster::with_short_leases(3);
+    let mut cluster = Cluster::of(3);
     create_lan(&cluster);
     create_quiet_guest(&cluster);
     let first = cluster.until_running(0, "web");

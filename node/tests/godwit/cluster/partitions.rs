@@ -46,7 +46,7 @@ fn a_leader_that_is_cut_off_is_replaced_and_says_at_once_that_it_cannot_write() 
     let known = cluster.ask(old, "vm list --stale");
     assert_eq!(known.code, Some(0), "{}", known.stderr);
 
-    cluster.nodes[old].site.mend();
+    cluster.nodes[old].site.reconnect();
     cluster.until("all are one again", |cluster| {
         let status = cluster.status(old);
         let ready = status["nodes"]["ready"] == 3;
@@ -83,9 +83,9 @@ fn a_guest_stops_on_a_node_that_is_cut_off_before_it_runs_elsewhere() {
     // Only the new process can respond.
     reach("on the other side of the cut");
 
-    cluster.nodes[old].site.mend();
+    cluster.nodes[old].site.reconnect();
     cluster.until_no_guest_on(old);
-    reach("after it was mended");
+    reach("after the link was restored");
     assert_eq!(cluster.until_running(ask, "web"), new);
     let runs = witness.end();
     assert_eq!(runs.len(), 2, "{runs:?}");
@@ -106,7 +106,7 @@ fn a_guest_on_a_node_that_is_cut_off_for_a_moment_stays_and_goes_on() {
     site.cut();
     // The interval between renewals, so that one of them is lost.
     std::thread::sleep(Duration::from_secs(2));
-    site.mend();
+    site.reconnect();
     cluster.until_ready(home);
     reach("in the end");
     let guest = cluster.vm(0, "web");
@@ -173,14 +173,14 @@ fn a_guest_whose_target_is_cut_off_while_it_moves_stays_and_nothing_of_it_is_lef
     cluster.nodes[target].site.cut();
     cluster.until("the migration fails", |cluster| !is_moving(cluster, source));
     reach("while the target is away");
-    cluster.nodes[target].site.mend();
+    cluster.nodes[target].site.reconnect();
     cluster.until("nothing is left at the target", |cluster| {
         let left = std::fs::read_dir(cluster.nodes[target].dir.join("guests"));
         left.unwrap().count() == 0
     });
     assert_eq!(cluster.nodes[target].site.taps(), Vec::<String>::new());
     assert_eq!(cluster.runs_on(target, "web"), Some(source));
-    reach("after it was mended");
+    reach("after the link was restored");
     assert_eq!(witness.end().len(), 1, "it ran elsewhere");
 }
 
@@ -195,13 +195,13 @@ fn a_guest_whose_source_is_cut_off_while_it_moves_runs_once_elsewhere() {
     cluster.nodes[source].site.cut();
     cluster.until_running_on(target, "web", |node| node != source);
     reach("while the source is away");
-    cluster.nodes[source].site.mend();
+    cluster.nodes[source].site.reconnect();
     cluster.until_no_guest_on(source);
     cluster.until("one tap is left of all", |cluster| {
         let taps = cluster.nodes.iter().map(|node| node.site.taps().len());
         taps.sum::<usize>() == 1
     });
-    reach("after it was mended");
+    reach("after the link was restored");
     let runs = witness.end();
     assert_eq!(runs.len(), 2, "{runs:?}");
     assert_one_after_the_other(&runs);

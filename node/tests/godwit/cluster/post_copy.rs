@@ -7,7 +7,7 @@ fn a_vm_whose_source_died_is_shown_as_stalled_and_restarts_by_its_policy() {
     if !crate::migrate_modes::has_post_copy() {
         return;
     }
-    let mut cluster = Cluster::with_short_leases(3);
+    let mut cluster = Cluster::of(3);
     let vms = [("plain", "never"), ("ha", "restart")];
     // It touches so little of its memory that most of it has to wait for the slow link.
     let workload = "heartbeat=200 check=16M,rate:1,verify:1";

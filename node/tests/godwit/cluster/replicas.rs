@@ -64,7 +64,7 @@ impl Cluster {
 
 #[test]
 fn a_running_vm_gains_a_replica_and_fails_over_with_every_flushed_write() {
-    let mut cluster = Cluster::with_short_leases(3);
+    let mut cluster = Cluster::of(3);
     let (volume, content) = cluster.import_volume();
     cluster.run_with_volume(WRITES);
     super::firewall::enable_failover(&cluster, "g");
@@ -259,7 +259,7 @@ fn pools_that_are_copied_to_new_disks_keep_their_replicas_and_snapshots() {
 
 #[test]
 fn a_stale_replica_is_used_only_by_force() {
-    let mut cluster = Cluster::with_short_leases(3);
+    let mut cluster = Cluster::of(3);
     cluster.import_volume();
     cluster.create_with("g", WRITES, "--failover restart --disk v --node a");
     let other = cluster.await_in_sync(0, 2)[1];

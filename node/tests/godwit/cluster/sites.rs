@@ -180,8 +180,8 @@ impl Site {
         shell(&format!("ip link set {} down", self.wire));
     }
 
-    /// The wire is whole again.
-    pub(super) fn mend(&self) {
+    /// Brings the link up again.
+    pub(super) fn reconnect(&self) {
         shell(&format!("ip link set {} up", self.wire));
     }
 }

@@ -6,7 +6,7 @@ use crate::support::{cli, succeed};
 
 #[test]
 fn a_vm_fails_over_between_two_hosts_with_a_witness() {
-    let mut cluster = Cluster::with_short_leases(2);
+    let mut cluster = Cluster::of(2);
     let witness = cluster.add(Site::shared());
     let (token, Node { dir, site }) = (cluster.token(), &cluster.nodes[witness]);
     let join = format!(
