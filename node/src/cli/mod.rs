@@ -23,7 +23,7 @@ mod vm;
 use std::process::ExitCode;
 use std::sync::Arc;
 
-use clap::{Args, Parser, Subcommand};
+use clap::{Parser, Subcommand};
 use godwit_proto::api;
 use godwit_proto::codes::ErrorCode;
 
@@ -128,38 +128,6 @@ enum Snapshot {
     Inspect(standalone::inspect::Inspect),
 }
 
-/// The command line with only the command `name`, if that is a frequent one. Building all commands takes longer than
-/// most of them run.
-fn program_with_only(name: &str) -> Option<clap::Command> {
-    type Augment = fn(clap::Command) -> clap::Command;
-    const FREQUENT: &[(&str, Augment)] = &[
-        ("run", standalone::run::Run::augment_args),
-        ("migrate", standalone::migrate::Migrate::augment_args),
-        ("receive", standalone::receive::Receive::augment_args),
-        ("vm", vm::Vm::augment_args),
-        ("node", node::NodeArgs::augment_args),
-        ("cluster", |command| {
-            cluster::Cluster::augment_subcommands(command.subcommand_required(true))
-        }),
-        ("migration", vm::migration::MigrationArgs::augment_args),
-        ("event", monitoring::event::EventArgs::augment_args),
-        ("pool", ResourceArgs::<api::Pool>::augment_args),
-        ("volume", storage::volume::VolumeArgs::augment_args),
-        ("image", ResourceArgs::<api::Image>::augment_args),
-        ("network", ResourceArgs::<api::Network>::augment_args),
-        ("backup", backup::BackupArgs::augment_args),
-        ("job", operation::job::JobArgs::augment_args),
-        ("operation", operation::OperationArgs::augment_args),
-        ("forwarder", processes::forwarder::Forwarder::augment_args),
-        ("job-worker", operation::job::JobWorker::augment_args),
-        ("disk-probe", |command| command),
-        ("vmm", standalone::vmm::Vmm::augment_args),
-        ("vmm-ctl", standalone::vmm_ctl::VmmCtl::augment_args),
-    ];
-    let &(name, augment) = FREQUENT.iter().find(|row| row.0 == name)?;
-    Some(clap::Command::new("godwit").subcommand(augment(clap::Command::new(name))))
-}
-
 /// Parses the command line and runs the command.
 #[must_use]
 pub fn main() -> ExitCode {
@@ -238,24 +206,6 @@ mod tests {
     #[test]
     fn the_command_line_is_consistent() {
         Cli::command().debug_assert();
-    }
-
-    #[test]
-    fn a_command_that_is_built_alone_accepts_the_same_arguments() {
-        let outline = |command: &clap::Command| {
-            let options = command.get_arguments().map(|arg| arg.get_id().to_string());
-            let inner = command.get_subcommands().map(clap::Command::get_name);
-            let names = Vec::from_iter(options.chain(inner.map(str::to_owned)));
-            (names, command.is_subcommand_required_set())
-        };
-        assert!(program_with_only("vm").is_some());
-        for command in Cli::command().get_subcommands() {
-            let name = command.get_name();
-            if let Some(program) = program_with_only(name) {
-                let alone = program.find_subcommand(name).unwrap();
-                assert_eq!(outline(alone), outline(command), "{name}");
-            }
-        }
     }
 
     #[test]

@@ -17,7 +17,7 @@ use clap::error::ErrorKind;
 use clap::{ArgMatches, Command, CommandFactory};
 
 use self::layout::{COMMON_OPTIONS, GROUPS};
-use crate::cli::{Cli, program_with_only};
+use crate::cli::Cli;
 
 /// The command line, with the common options first.
 pub(super) fn program() -> Command {
@@ -50,21 +50,13 @@ fn common_options(path: &str) -> Vec<&'static str> {
 }
 
 /// Parses the arguments of this process, or exits with the help or a usage error.
-pub(super) fn matches_or_exit() -> (Command, ArgMatches) {
+pub(super) fn matches_or_exit(program: &mut Command) -> ArgMatches {
     let words = Vec::from_iter(std::env::args_os());
-    let name = words.get(1).and_then(|word| word.to_str());
-    if let Some(mut program) = name.and_then(program_with_only)
-        && let Ok(matches) = program.try_get_matches_from_mut(&words)
-    {
-        return (program, matches);
-    }
-    // Help and usage errors always come from the whole program.
-    let mut program = program();
     let error = match program.try_get_matches_from_mut(&words) {
-        Ok(matches) => return (program, matches),
+        Ok(matches) => return matches,
         Err(error) => error,
     };
-    let Some(text) = rewrite(&program, &error, &words) else {
+    let Some(text) = rewrite(program, &error, &words) else {
         error.exit()
     };
     // Like clap, ignore a reader that has closed the pipe.

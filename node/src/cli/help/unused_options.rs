@@ -25,7 +25,8 @@ const UNUSED: [[&str; 4]; 8] = [
 
 /// Parses the command line, and prints the warnings.
 pub(crate) fn parse() -> Cli {
-    let (mut program, matches) = help::matches_or_exit();
+    let mut program = help::program();
+    let matches = help::matches_or_exit(&mut program);
     let used = Used::of(&program, &matches);
     let format = match used.is_given("json") {
         true => Some(&Format::Json),
