@@ -2,9 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use godwit_proto::cluster::{
-    CordonCause, DrainPlan, DrainWay, Guest, Node, Owner, PlannedMove, limits,
-};
+use godwit_proto::cluster::{DrainPlan, DrainWay, Guest, Owner, PlannedMove, RestoreList, limits};
 use godwit_proto::id::{GuestId, NodeId};
 use godwit_proto::migrate::Terms;
 
@@ -13,107 +11,67 @@ use super::{Draft, Plan};
 use crate::scheduler::{Rejection, Space};
 use crate::state::{State, VmAction};
 
-/// The plan that calls those guests home that left `node` in its latest drain and are still where the drain put them.
-/// `None` if there is no such drain.
+/// The plan that brings back the VMs of a node's list that are still where a drain put them, as many as a plan holds.
+/// `None` if no drain is recorded.
 #[must_use]
 pub fn call_home(state: &State, node: NodeId, terms: Terms) -> Option<DrainPlan> {
-    let drain = state.drain_plan(node)?;
-    let back = drain.moves.iter().filter_map(|one| {
-        let home = match drain.way {
-            DrainWay::Out => one.target,
-            // It was called before, and did not come.
-            DrainWay::Home => owner_of(state, one.guest)?,
-        };
-        let Owner::Node { node: now, epoch } = owner(state.guest(one.guest)?) else {
-            return None;
-        };
-        (now == home && now != node && one.epoch.is_none_or(|called| called == epoch)).then_some(
-            PlannedMove {
-                guest: one.guest,
-                target: node,
-                epoch: Some(epoch),
-                departure: None,
-            },
-        )
-    });
+    let list = state.restore_list(node)?;
+    let mut moves = moves_back(state, &list);
+    moves.truncate(limits::MAX_PLANNED_MOVES);
     Some(DrainPlan {
         node,
-        operation: drain.operation,
+        operation: list.operation,
         way: DrainWay::Home,
         terms,
-        parallel: drain.parallel,
-        moves: back.collect(),
+        parallel: list.parallel,
+        moves,
     })
 }
 
-/// Adds the VMs that an earlier drain has moved away to the `plan` of a new one, if the node is still cordoned or they are
-/// still to return. A node has only one plan, so a restore would otherwise forget them.
-pub fn keep_earlier_moves(state: &State, plan: &mut DrainPlan) {
-    let is_continued = match state.node(plan.node).and_then(Node::cordon_cause) {
-        Some(CordonCause::Drained | CordonCause::DrainAborted) => true,
-        // A roll cordons only nodes that are in service, so an earlier drain belongs to another maintenance.
-        Some(CordonCause::Requested) => {
-            let roll = state.active_roll();
-            roll.is_none_or(|roll| roll.batch().all(|one| one.id != plan.node))
-        }
-        Some(CordonCause::HostShutdown) | None => false,
-    };
-    let Some(earlier) = state.drain_plan(plan.node) else {
-        return;
-    };
-    // A worker's own plan may name other VMs only by repeating the recorded moves, which older leaders deny too.
-    if plan.node.is_worker() && (earlier.way == DrainWay::Home || !state.has_level_5()) {
-        return;
-    }
-    let planned: BTreeSet<GuestId> = plan.moves.iter().map(|one| one.guest).collect();
-    let unplanned = earlier
-        .moves
-        .iter()
-        .filter(|one| !planned.contains(&one.guest));
-    let moved = unplanned.filter_map(|one| {
-        let guest = state.guest(one.guest)?;
-        let target = match (earlier.way, owner(guest)) {
-            // One that is stopped or on a third node may be back on its target by the time of the restore.
-            (DrainWay::Out, _) if is_continued && guest.ownership.hosts().ne([plan.node]) => {
-                one.target
-            }
-            (DrainWay::Home, Owner::Node { node, epoch })
-                if node != plan.node && one.epoch == Some(epoch) =>
-            {
-                node
-            }
-            // Its migration back may fail.
-            (DrainWay::Home, Owner::Moving(handoff)) if handoff.target == plan.node => {
-                handoff.source
-            }
-            _ => return None,
-        };
-        Some(PlannedMove {
-            target,
-            epoch: None,
-            ..one.clone()
-        })
-    });
-    let room = limits::MAX_PLANNED_MOVES.saturating_sub(plan.moves.len());
-    plan.moves.extend(moved.take(room));
+/// The VMs that a node's restore does not bring back, and the number of those that must wait for the next one because its
+/// plan is full.
+#[must_use]
+pub fn skipped_by_restore(state: &State, node: NodeId) -> (Vec<&Guest>, usize) {
+    let list = state.restore_list(node);
+    let moves = list
+        .map(|list| moves_back(state, &list))
+        .unwrap_or_default();
+    let called: BTreeSet<GuestId> = moves.iter().map(|one| one.guest).collect();
+    let mut skipped = state.vms_away(node);
+    skipped.retain(|guest| !called.contains(&guest.id));
+    (
+        skipped,
+        moves.len().saturating_sub(limits::MAX_PLANNED_MOVES),
+    )
 }
 
-/// The VMs that the latest drain of a node has moved away, and that its `restore` does not bring back.
+/// The VMs that a restore would no longer know after a new drain of the node. From level 5, its list outlasts the plan.
 #[must_use]
-pub fn skipped_by<'a>(state: &'a State, restore: &DrainPlan) -> Vec<&'a Guest> {
-    let called: BTreeSet<GuestId> = restore.moves.iter().map(|one| one.guest).collect();
-    let moves = state.drain_plan(restore.node).map(|drain| &drain.moves);
-    let skipped = moves
-        .into_iter()
-        .flatten()
-        .filter(|one| !called.contains(&one.guest));
-    skipped
-        .filter_map(|one| state.guest(one.guest))
-        .filter(|guest| {
-            let destination = guest.ownership.hosts().last();
-            destination.or_else(|| state.volume_node(guest)) != Some(restore.node)
+pub fn forgotten_by_drain(state: &State, node: NodeId) -> Vec<&Guest> {
+    match state.has_level_5() || state.drain_of(node).is_some() {
+        true => Vec::new(),
+        false => state.vms_away(node),
+    }
+}
+
+fn moves_back(state: &State, list: &RestoreList) -> Vec<PlannedMove> {
+    let moves = list.vms.iter().filter_map(|&(guest, sent_to)| {
+        let (host, epoch) = match owner(state.guest(guest)?) {
+            Owner::Node { node, epoch } => (node, epoch),
+            // The migration of an earlier restore may still fail.
+            Owner::Moving(handoff) if handoff.target == list.node => {
+                (handoff.source, handoff.epoch)
+            }
+            Owner::Moving(_) | Owner::Nobody => return None,
+        };
+        (host == sent_to && host != list.node).then_some(PlannedMove {
+            guest,
+            target: list.node,
+            epoch: Some(epoch),
+            departure: None,
         })
-        .collect()
+    });
+    moves.collect()
 }
 
 /// A VM that migrates in place stays where it is.
@@ -124,13 +82,6 @@ fn owner(guest: &Guest) -> Owner {
             epoch: handoff.epoch,
         },
         owner => owner,
-    }
-}
-
-fn owner_of(state: &State, guest: GuestId) -> Option<NodeId> {
-    match owner(state.guest(guest)?) {
-        Owner::Node { node, .. } => Some(node),
-        _ => None,
     }
 }
 

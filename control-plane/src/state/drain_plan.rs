@@ -3,9 +3,7 @@
 //! A node has at most one plan, that of its latest drain. Builds that know no plans have none, and the rest of the state
 //! does not depend on them.
 
-use godwit_proto::cluster::{
-    CordonCause, DrainPlan, DrainWay, ObjectRef, OperationKind, Scheduling, limits,
-};
+use godwit_proto::cluster::{CordonCause, DrainPlan, ObjectRef, OperationKind, Scheduling, limits};
 use godwit_proto::id::{Epoch, GuestId, NodeId, OperationId};
 
 use super::{Refusal, State, check};
@@ -65,16 +63,6 @@ impl State {
             .flat_map(|plan| &mut plan.moves);
         for one in moves.filter(|one| (one.guest, one.epoch) == (guest, Some(before))) {
             one.epoch = Some(after);
-        }
-    }
-
-    /// Leaves the VMs that are returning to a node where they are. Those of an earlier drain can still be called back.
-    pub(super) fn end_return(&mut self, node: NodeId) {
-        if self
-            .drain_plan(node)
-            .is_some_and(|plan| plan.way == DrainWay::Home)
-        {
-            self.drain_plans.remove(&node);
         }
     }
 }

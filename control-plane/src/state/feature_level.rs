@@ -50,6 +50,7 @@ impl State {
         }
         if self.has_level_5() && !had_level_5 {
             self.adopt_single_baseline(context);
+            self.adopt_restore_lists();
         }
         let message = format!("raised the cluster's feature level to {level}");
         Ok(self.updated(context, ObjectRef::Settings, message))

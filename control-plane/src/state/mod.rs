@@ -66,6 +66,7 @@ mod replica_removal;
 mod replication;
 mod resize;
 mod resource;
+mod restore_list;
 mod retention;
 mod roll;
 mod security_group;
@@ -87,7 +88,7 @@ use godwit_proto::cluster::{
     AdmittedMachine, Applied, Command, CpuBaseline, DoneRequest, DrainPlan, Entry, Event,
     EventKind, FeatureLevel, FormerNode, Guest, GuestTemplate, Image, Lease, LeaseState, Meta,
     Migration, Network, Node, ObjectRef, ObservedState, Operation, OperationState, PlacementRule,
-    Pool, Reign, Response, Settings, Volume, limits,
+    Pool, Reign, Response, RestoreList, Settings, Volume, limits,
 };
 use godwit_proto::id::{
     BaselineId, GuestId, IdentityId, MigrationId, NetworkId, NodeId, OperationId, PoolId,
@@ -145,6 +146,7 @@ pub struct State {
     former_nodes: BTreeMap<NodeId, FormerNode>,
     admitted: BTreeMap<NodeId, AdmittedMachine>,
     drain_plans: BTreeMap<NodeId, DrainPlan>,
+    restore_lists: BTreeMap<NodeId, RestoreList>,
     backup_records: backup::Records,
     baselines: BTreeMap<BaselineId, CpuBaseline>,
     last_baseline: BaselineId,
@@ -197,6 +199,7 @@ impl State {
             former_nodes: BTreeMap::new(),
             admitted: BTreeMap::new(),
             drain_plans: BTreeMap::new(),
+            restore_lists: BTreeMap::new(),
             backup_records: BTreeMap::new(),
             baselines: BTreeMap::new(),
             last_baseline: BaselineId::new(0),
@@ -570,6 +573,7 @@ impl State {
         let id = guest.id;
         self.tell_standby(context, id);
         let before: Vec<NodeId> = self.leave_hosts(id);
+        self.unlist_arrived(&guest, &before);
         self.index.add_guest(&guest);
         let hosts = before.iter().copied().chain(guest.ownership.hosts());
         hosts.for_each(|node| self.index.tell(node, context.revision));
@@ -586,6 +590,7 @@ impl State {
             self.index.tell(*node, context.revision);
         }
         self.guests.remove(id);
+        self.unlist_deleted(id);
         self.deleted(context, ObjectRef::Guest(id));
         self.end_drains(context, &before);
     }
@@ -623,6 +628,7 @@ impl State {
         self.index.add_migration(&migration);
         self.changed(context, ObjectRef::Migration(id));
         self.record_rebalance_outcome(context, &migration);
+        self.list_migration(&migration);
         self.migrations.put(migration);
         let finished = &self.index.finished_migrations;
         if finished.len() > limits::MAX_FINISHED_MIGRATIONS

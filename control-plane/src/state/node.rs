@@ -71,11 +71,15 @@ impl State {
                     OwnCordon::Lift => self.uncordon(context, *node),
                 }
             }
-            NodeCommand::Uncordon { node, plan } => self.with_plan(
-                plan.as_deref(),
-                |_, plan| (plan.node, plan.way) == (*node, DrainWay::Home),
-                |state| state.uncordon(context, *node),
-            ),
+            NodeCommand::Uncordon { node, plan } => {
+                let object = self.with_plan(
+                    plan.as_deref(),
+                    |_, plan| (plan.node, plan.way) == (*node, DrainWay::Home),
+                    |state| state.uncordon(context, *node),
+                )?;
+                self.begin_restore(context, *node);
+                Ok(object)
+            }
             NodeCommand::Drain {
                 node,
                 move_replicas,
@@ -96,22 +100,26 @@ impl State {
                 move_replicas,
                 stop_blocked_s,
                 ..
-            } => self.with_plan(
-                plan.as_deref(),
-                |_, plan| {
-                    (plan.node, plan.operation, plan.way) == (*node, *operation, DrainWay::Out)
-                },
-                |state| {
-                    state.drain(
-                        context,
-                        *node,
-                        *operation,
-                        *stopped_vms,
-                        *move_replicas,
-                        *stop_blocked_s,
-                    )
-                },
-            ),
+            } => {
+                let object = self.with_plan(
+                    plan.as_deref(),
+                    |_, plan| {
+                        (plan.node, plan.operation, plan.way) == (*node, *operation, DrainWay::Out)
+                    },
+                    |state| {
+                        state.drain(
+                            context,
+                            *node,
+                            *operation,
+                            *stopped_vms,
+                            *move_replicas,
+                            *stop_blocked_s,
+                        )
+                    },
+                )?;
+                self.list_drain(*node, *operation);
+                Ok(object)
+            }
             NodeCommand::Remove { node, force } => self.remove_node(context, *node, *force),
         }
     }
@@ -341,7 +349,7 @@ impl State {
     ) -> ObjectRef {
         node.scheduling = self.cordoned(cause, reason);
         node.meta.generation = node.meta.generation.next();
-        self.end_return(node.id);
+        self.end_restore(node.id);
         self.update_node(context, node, "was cordoned")
     }
 
@@ -358,9 +366,10 @@ impl State {
                 },
             );
         }
+        self.end_restore(id);
+        self.end_maintenance(&node);
         node.scheduling = Scheduling::Enabled;
         node.meta.generation = node.meta.generation.next();
-        self.end_return(id);
         let object = self.update_node(context, node, "was uncordoned");
         self.unpark(context, id);
         Ok(object)
@@ -400,6 +409,7 @@ impl State {
             volume_blockers: Vec::new(),
             stop_blocked_s,
         };
+        self.end_restore(id);
         self.drain_plans.remove(&id);
         self.put_operation(context, drain);
         self.happened(context, object, EventKind::Operation, message);
@@ -502,6 +512,7 @@ impl State {
         }
         self.unpark(context, id);
         self.drain_plans.remove(&id);
+        self.restore_lists.remove(&id);
         self.leases.remove(&id);
         self.deleted(context, ObjectRef::Lease(id));
         self.nodes.remove(id);

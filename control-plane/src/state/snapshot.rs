@@ -10,8 +10,8 @@ use std::sync::Arc;
 
 use godwit_proto::cluster::{
     AdmittedMachine, BackupRecord, Change, CommittedLevel, CpuBaseline, DoneRequest, DrainPlan,
-    Event, FeatureLevel, FormerNode, Lease, Object, ObjectRef, Owner, Released, RoomForNodeLoss,
-    Settings, StateHeader, limits,
+    Event, FeatureLevel, FormerNode, Lease, Object, ObjectRef, Owner, Released, RestoreList,
+    RoomForNodeLoss, Settings, StateHeader, limits,
 };
 use godwit_proto::record::{Kind, RawRecord, Record, RecordError, RecordReader, RecordWriter};
 
@@ -66,6 +66,7 @@ pub struct Frozen {
     former_nodes: Vec<FormerNode>,
     admitted: Vec<AdmittedMachine>,
     drain_plans: Vec<DrainPlan>,
+    restore_lists: Vec<RestoreList>,
     backup_records: Vec<Arc<BackupRecord>>,
     changes: Vec<Change>,
     requests: Vec<DoneRequest>,
@@ -93,6 +94,7 @@ impl State {
             former_nodes: self.former_nodes().cloned().collect(),
             admitted: self.admitted().cloned().collect(),
             drain_plans: self.drain_plans.values().cloned().collect(),
+            restore_lists: self.restore_lists.values().cloned().collect(),
             backup_records: self.backup_records.values().cloned().collect(),
             changes: self.journal.all_changes().cloned().collect(),
             requests: self.journal.requests().cloned().collect(),
@@ -174,6 +176,7 @@ impl Frozen {
         for record in &self.backup_records {
             chunks.add(&**record)?;
         }
+        chunks.add_all(&self.restore_lists)?;
         chunks.add_all(&self.changes)?;
         chunks.add_all(&self.requests)?;
         for machine in &self.admitted {
@@ -201,6 +204,7 @@ impl Frozen {
             self.baselines.len(),
             self.former_nodes.len(),
             self.backup_records.len(),
+            self.restore_lists.len(),
             self.events.len(),
             self.changes.len(),
             self.requests.len(),
@@ -415,6 +419,10 @@ impl Restore {
                 !state.has_most_backup_records()
                     && insert(&mut state.backup_records, backup.key(), backup.into())
             }
+            Kind::RestoreList => {
+                let list: RestoreList = record.decode()?;
+                insert(&mut state.restore_lists, list.node, list)
+            }
             Kind::Event => {
                 state.journal.happened(record.decode()?);
                 true
@@ -441,10 +449,10 @@ fn insert<K: Ord, V>(map: &mut BTreeMap<K, V>, key: K, value: V) -> bool {
 /// An upper bound for the number of objects in any state.
 fn max_objects(state: &State) -> u64 {
     let tables: usize = state.tables().map(|table| table.definition().max).sum();
-    let leases = limits::MAX_NODES;
+    let leases_and_lists = 2 * limits::MAX_NODES;
     let journal = limits::MAX_EVENTS + limits::MAX_CHANGES + limits::MAX_REQUESTS;
     let others = limits::MAX_FORMER_NODES + limits::MAX_BACKUP_RECORDS;
-    (tables + leases + others + journal + 10_000) as u64
+    (tables + leases_and_lists + others + journal + 10_000) as u64
 }
 
 /// Checks that counters can still be incremented.

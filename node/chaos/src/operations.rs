@@ -112,12 +112,19 @@ impl Workload {
     }
 }
 
-/// Replicas and standbys have their own checks, and a CA replacement waits for `finish-ca`.
+/// Replicas and standbys have their own checks, a CA replacement waits for `finish-ca`, and a node's restore for as
+/// long as a VM cannot return.
 fn may_outlast_check(record: &OperationRecord) -> bool {
     let mut kinds = OperationType::ALL
         .iter()
         .filter(|kind| kind.name() == record.kind);
-    kinds.any(|kind| kind.is_routine() || *kind == OperationType::CaReplacement)
+    kinds.any(|kind| {
+        kind.is_routine()
+            || matches!(
+                kind,
+                OperationType::CaReplacement | OperationType::NodeRestore
+            )
+    })
 }
 
 fn describe(record: &OperationRecord) -> String {

@@ -28,6 +28,22 @@ pub struct DrainPlan {
 }
 record!(DrainPlan, Kind::DrainPlan, version = 1);
 
+/// The VMs that the drains of one maintenance have moved off a node. From feature level 5.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct RestoreList {
+    /// The node.
+    pub node: NodeId,
+    /// Its latest drain.
+    pub operation: OperationId,
+    /// That drain's limit of concurrent migrations.
+    pub parallel: Option<u32>,
+    /// Whether the maintenance has ended. A restore still uses the list, but a drain starts a new one.
+    pub has_ended: bool,
+    /// Each VM with the node that it was sent to, in the order of their migrations.
+    pub vms: Vec<(GuestId, NodeId)>,
+}
+record!(RestoreList, Kind::RestoreList, version = 1);
+
 /// The direction of a plan.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DrainWay {

@@ -122,7 +122,7 @@ pub use cpu::{
     BootCpu, CpuBaseline, CpuDetails, CpuFeatures, CpuGrouping, CpuLevel, HostTsc, NodeCpu,
     NodeProcessor, XsaveComponent,
 };
-pub use drain_plan::{Departure, DrainPlan, DrainWay, PlannedMove};
+pub use drain_plan::{Departure, DrainPlan, DrainWay, PlannedMove, RestoreList};
 pub use entry::{Entry, EntryError, EntryHeader, MAX_ENTRY_BYTES};
 pub use event::{Event, EventKind};
 pub use feature_level::{CommittedLevel, FeatureLevel, ProposerLevel, RaiseLevel};

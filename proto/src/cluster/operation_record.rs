@@ -108,6 +108,8 @@ types! {
     StandbySeeding = "standby-seeding",
     /// The cluster's CA is replaced. From feature level 5.
     CaReplacement = "ca-replacement",
+    /// The VMs of a drained node migrate back. From feature level 5.
+    NodeRestore = "node-restore",
 }
 
 impl OperationType {

@@ -156,6 +156,7 @@ kinds! {
     RaftRequest = 0x0148 => raft::RaftRequest,
     RaftReply = 0x0149 => raft::RaftReply,
     HealthCommand = 0x0150 => cluster::HealthCommand,
+    RestoreList = 0x0151 => cluster::RestoreList,
 }
 
 impl fmt::Display for Kind {

@@ -98,8 +98,11 @@ impl World {
 
     fn unmet_goals(&self) -> Vec<(Violation, ObjectRef)> {
         let state = &*self.state;
-        // A resync that never ends is `ReplicasNeverRestored`, which some runs expect.
-        let records = state.open_records().filter(|one| one.kind != Type::Resync);
+        // A resync that never ends is `ReplicasNeverRestored`, which some runs expect. A node's restore waits by design
+        // for as long as a VM cannot return.
+        let records = state
+            .open_records()
+            .filter(|one| !matches!(one.kind, Type::Resync | Type::NodeRestore));
         let subjects = unfinished(state)
             .into_iter()
             .map(|(subject, _)| subject)

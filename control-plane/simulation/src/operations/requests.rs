@@ -22,10 +22,16 @@ const MAX_DISKS: usize = 3;
 /// Long enough for a lease to expire.
 const FAILOVER_OUTAGE_S: u64 = 8;
 
-/// The types that this simulation models. It has neither standbys nor certificates.
+/// The types that this simulation models. It has neither standbys nor certificates. A node's restore needs an earlier drain,
+/// and has its own tests.
 pub(super) fn modeled_types() -> impl Iterator<Item = Type> {
     let all = Type::ALL.iter().copied();
-    all.filter(|kind| !matches!(kind, Type::StandbySeeding | Type::CaReplacement))
+    all.filter(|kind| {
+        !matches!(
+            kind,
+            Type::StandbySeeding | Type::CaReplacement | Type::NodeRestore
+        )
+    })
 }
 
 impl World {
@@ -190,7 +196,7 @@ impl World {
                 let secondary = replicas.find(|replica| replica.node != node)?;
                 replica_command(volume.id, ReplicaChange::Discard(secondary.id))
             }
-            Type::StandbySeeding | Type::CaReplacement => return None,
+            Type::StandbySeeding | Type::CaReplacement | Type::NodeRestore => return None,
             Type::Roll | Type::Upgrade => {
                 let nodes = &[node, other][..=usize::from(option)];
                 return self.start_roll(nodes, kind == Type::Upgrade);
@@ -236,7 +242,7 @@ impl World {
         let disk = self.random.below(disks.len() as u64) as usize;
         let volume = disks[disk].volume;
         let records = self.state.open_records();
-        let open = records.filter(|one| !one.kind.is_routine());
+        let open = records.filter(|one| !one.kind.is_routine() && one.kind != Type::NodeRestore);
         let open = self.pick(Vec::from_iter(open.cloned()));
         match self.random.below(28) {
             0 => self.ask(stop(guest)),

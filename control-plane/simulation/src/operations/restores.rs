@@ -1,31 +1,40 @@
 //! A restore brings back the VMs that any drain of one maintenance has moved (CLU-47).
 
-use godwit_control_plane::plan::{call_home, evacuate, keep_earlier_moves};
+use godwit_control_plane::plan::{call_home, evacuate, forgotten_by_drain};
 use godwit_control_plane::scheduler::Space;
 use godwit_control_plane::workload::Random;
 use godwit_proto::cluster::{
-    Command, DrainPlan, DrainWay, FeatureLevel, NodeCommand, OperationType as Type, PlannedMove,
-    RollStep,
+    Command, DrainPlan, DrainWay, FeatureLevel, NodeCommand, OperationRecord,
+    OperationType as Type, OwnCordon, PlannedMove, RollStep,
 };
+use godwit_proto::codes::ErrorCode;
 use godwit_proto::id::{NodeId, OperationId};
 use godwit_proto::migrate::Terms;
 
-use super::setup::{NODES, VMS};
+use super::setup::{NODES, VMS, raise};
 use super::world::World;
 
 const HOME: NodeId = NODES[0];
+const LEVEL: FeatureLevel = FeatureLevel::SUPPORTED;
 /// How many runs continue from each step. All but the first have delays and losses.
 const SEEDS: u64 = 3;
 
 impl World {
     /// Both VMs run on [`HOME`].
-    fn with_two_vms() -> Self {
-        let mut world = Self::new(FeatureLevel::SUPPORTED, 0);
+    fn with_two_vms(level: FeatureLevel) -> Self {
+        let mut world = Self::new(level, 0);
         for vm in VMS {
             world.create_vm(vm, &[&NODES[..3]], false);
         }
         world.recover();
         assert_eq!(world.vms_at_home(), VMS.len());
+        world
+    }
+
+    /// Both VMs have left [`HOME`].
+    fn drained(level: FeatureLevel) -> Self {
+        let mut world = Self::with_two_vms(level);
+        world.drain_fully();
         world
     }
 
@@ -53,7 +62,7 @@ impl World {
             epoch: None,
             departure: None,
         });
-        let mut plan = DrainPlan {
+        let plan = DrainPlan {
             node: HOME,
             operation: OperationId::from_bytes(self.new_id()),
             way: DrainWay::Out,
@@ -61,7 +70,6 @@ impl World {
             parallel: Some(1),
             moves: moves.collect(),
         };
-        keep_earlier_moves(&self.state, &mut plan);
         let drain = NodeCommand::Drain {
             node: HOME,
             operation: plan.operation,
@@ -74,11 +82,29 @@ impl World {
         self.ask(Command::Node(drain)).unwrap();
     }
 
-    fn finish_drain(&mut self) {
+    fn drain_fully(&mut self) {
+        self.drain();
         self.until("the drain ends", |world| {
             world.state.drain_of(HOME).is_none()
         });
         assert_eq!(self.vms_at_home(), 0);
+    }
+
+    fn cordon(&mut self) {
+        let cordon = NodeCommand::Cordon {
+            node: HOME,
+            reason: "repair".into(),
+            use_reserve: true,
+        };
+        self.ask(Command::Node(cordon)).unwrap();
+    }
+
+    /// A host shutdown that migrates no VMs, and the next boot.
+    fn reboot_host(&mut self) {
+        let change = Box::new(OwnCordon::HostShutdown);
+        let cordon = NodeCommand::OwnCordon { node: HOME, change };
+        self.ask(Command::Node(cordon)).unwrap();
+        self.uncordon(HOME).unwrap();
     }
 
     fn finish_roll(&mut self) {
@@ -106,6 +132,18 @@ impl World {
         self.until("all VMs are back", |world| world.vms_at_home() == VMS.len());
         self.recover();
         assert_eq!(self.checks.violations, [].into());
+        assert!(
+            self.state
+                .open_records()
+                .all(|one| one.kind != Type::NodeRestore)
+        );
+        assert_eq!(self.state.restore_list(HOME).unwrap().vms, []);
+    }
+
+    #[track_caller]
+    fn assert_restore_brings_all(mut self) {
+        self.restore();
+        self.assert_all_return();
     }
 
     /// Calls `test` after a drain that was aborted at each of its steps, and after one that has completed.
@@ -132,17 +170,15 @@ impl World {
 
 #[test]
 fn a_restore_brings_back_the_vms_of_both_of_two_drains() {
-    World::with_two_vms().after_each_drain(|mut world| {
-        world.drain();
-        world.finish_drain();
-        world.restore();
-        world.assert_all_return();
+    World::with_two_vms(LEVEL).after_each_drain(|mut world| {
+        world.drain_fully();
+        world.assert_restore_brings_all();
     });
 }
 
 #[test]
 fn a_resumed_roll_brings_back_the_vms_of_an_earlier_drain() {
-    let mut world = World::with_two_vms();
+    let mut world = World::with_two_vms(LEVEL);
     world.start_roll(&[HOME], false).unwrap();
     world.until("the roll cordons the node", |world| {
         world.state.active_roll().unwrap().nodes[0].step == RollStep::Cordoned
@@ -157,10 +193,7 @@ fn a_resumed_roll_brings_back_the_vms_of_an_earlier_drain() {
 
 #[test]
 fn a_drained_node_gets_its_vms_back_after_any_new_roll() {
-    let mut world = World::with_two_vms();
-    world.drain();
-    world.finish_drain();
-
+    let mut world = World::drained(LEVEL);
     world.start_roll(&[HOME], false).unwrap();
     world.until("the roll refuses the drained node", |world| {
         let reasons = &world.state.active_roll().unwrap().waits_for;
@@ -171,31 +204,21 @@ fn a_drained_node_gets_its_vms_back_after_any_new_roll() {
     // This moves the VMs away from where the drain put them, and back.
     world.start_roll(&NODES[1..3], false).unwrap();
     world.finish_roll();
-    world.restore();
-    world.assert_all_return();
+    world.assert_restore_brings_all();
 }
 
 #[test]
 fn a_cordon_between_two_drains_does_not_change_what_a_restore_brings_back() {
-    World::with_two_vms().after_each_drain(|mut world| {
-        let cordon = NodeCommand::Cordon {
-            node: HOME,
-            reason: "repair".into(),
-            use_reserve: true,
-        };
-        world.ask(Command::Node(cordon)).unwrap();
-        world.drain();
-        world.finish_drain();
-        world.restore();
-        world.assert_all_return();
+    World::with_two_vms(LEVEL).after_each_drain(|mut world| {
+        world.cordon();
+        world.drain_fully();
+        world.assert_restore_brings_all();
     });
 }
 
 #[test]
 fn a_roll_that_waits_for_a_drained_node_lets_its_restore_finish() {
-    let mut world = World::with_two_vms();
-    world.drain();
-    world.finish_drain();
+    let mut world = World::drained(LEVEL);
     world.start_roll(&[HOME], false).unwrap();
     world.round();
     world.restore();
@@ -204,19 +227,64 @@ fn a_roll_that_waits_for_a_drained_node_lets_its_restore_finish() {
 }
 
 #[test]
-fn a_drain_at_any_step_of_a_restore_keeps_the_vms_that_have_not_returned() {
-    let mut world = World::with_two_vms();
-    world.drain();
-    world.finish_drain();
+fn an_interruption_at_any_step_of_a_restore_keeps_the_vms_that_have_not_returned() {
+    type Step = fn(&mut World);
+    let interruptions: [&[Step]; 4] = [
+        &[World::drain_fully],
+        &[World::cordon],
+        &[World::cordon, World::drain_fully],
+        &[World::reboot_host, World::drain_fully],
+    ];
+    let mut world = World::drained(LEVEL);
     world.restore();
     let deadline = world.now + 100;
     while world.vms_at_home() < VMS.len() {
-        let mut drained = world.clone();
-        drained.drain();
-        drained.finish_drain();
-        drained.restore();
-        drained.assert_all_return();
+        for steps in interruptions {
+            let mut interrupted = world.clone();
+            for step in steps {
+                step(&mut interrupted);
+            }
+            assert_eq!(interrupted.state.restore_plan(HOME), None);
+            interrupted.assert_restore_brings_all();
+        }
         assert!(world.now < deadline, "the restore does not end");
         world.round();
     }
+}
+
+#[test]
+fn after_an_uncordon_a_restore_still_works_but_a_drain_starts_a_new_list() {
+    let mut world = World::drained(LEVEL);
+    world.uncordon(HOME).unwrap();
+    world.clone().assert_restore_brings_all();
+
+    world.cordon();
+    world.drain_fully();
+    assert_eq!(world.state.restore_list(HOME).unwrap().vms, []);
+}
+
+#[test]
+fn a_drain_from_below_level_5_is_restored_at_level_5() {
+    let mut world = World::drained(FeatureLevel::OPERATIONS);
+    assert_eq!(forgotten_by_drain(&world.state, HOME).len(), VMS.len());
+
+    world.ask(raise(LEVEL)).unwrap();
+    assert!(forgotten_by_drain(&world.state, HOME).is_empty());
+    world.drain_fully();
+    world.assert_restore_brings_all();
+}
+
+#[test]
+fn a_canceled_restore_migrates_no_more_vms_and_can_be_repeated() {
+    let mut world = World::drained(LEVEL);
+    world.restore();
+    world.cancel_open(Type::NodeRestore).unwrap();
+    world.recover();
+    assert_eq!(world.vms_at_home(), 0);
+    let records = world.state.objects::<OperationRecord>();
+    let restores = records.filter(|one| one.kind == Type::NodeRestore);
+    let codes = Vec::from_iter(restores.filter_map(|one| Some(one.error.as_ref()?.code())));
+    assert_eq!(codes, [ErrorCode::Cancelled]);
+
+    world.assert_restore_brings_all();
 }

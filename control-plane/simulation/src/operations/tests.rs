@@ -150,7 +150,8 @@ fn random_operations_and_faults_lose_no_data_and_strand_no_vm() {
         failures.extend(world.failure(&format!(
             "GODWIT_SIM_FIRST={seed} GODWIT_OPERATION_SEEDS=1 GODWIT_SIM_TRACE=1"
         )));
-        for kind in world.successes_since(start) {
+        let kinds = world.successes_since(start);
+        for kind in kinds.filter(|kind| *kind != Type::NodeRestore) {
             *successes.entry(kind).or_default() += 1;
         }
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use godwit_proto::cluster::{DrainWay, OperationState, RollNode, RollStep as Step, Scheduling};
+use godwit_proto::cluster::{OperationState, RollNode, RollStep as Step, Scheduling};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{GuestId, NodeId, OperationId};
 use godwit_proto::migrate::Terms;
@@ -10,9 +10,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::{Outcome, Round, Timer, with_causes};
 use crate::commands;
-use crate::plan::{
-    Return, call_home, check_room_to_drain, evacuate, keep_earlier_moves, returns, survival,
-};
+use crate::plan::{Return, call_home, check_room_to_drain, evacuate, returns, survival};
 use crate::scheduler::Rejection;
 
 /// The reason that a node shows between its cordon and its drain.
@@ -172,7 +170,6 @@ impl Round<'_> {
         let id = OperationId::from_bytes(xxh3_128(seed.as_bytes()).to_be_bytes());
         let mut plan = commands::drain_plan(node.id, id, live.map(|one| (one.guest, one.target)));
         plan.terms.retain_ms = Some(RETAIN_MS);
-        keep_earlier_moves(self.state, &mut plan);
         self.advance(node, Step::Draining, Some(plan))
     }
 
@@ -335,9 +332,8 @@ impl Round<'_> {
 
     /// The VMs of a node's restore.
     fn returns_to(&self, node: NodeId) -> impl Iterator<Item = (GuestId, Return)> {
-        let plan = self.state.drain_plan(node);
-        plan.filter(|plan| plan.way == DrainWay::Home)
-            .into_iter()
+        let plan = self.state.restore_plan(node);
+        plan.into_iter()
             .flat_map(|plan| returns(self.state, &self.facts.space, plan))
     }
 

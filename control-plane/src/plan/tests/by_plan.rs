@@ -13,7 +13,7 @@ use proptest::prelude::*;
 use super::{DRAIN, SMALL, lapse, with_busiest};
 use crate::invariants;
 use crate::plan::{Evacuation, Return, Step, drain_round, survival};
-use crate::plan::{call_home, evacuate, fail_over, keep_earlier_moves, return_home, returns};
+use crate::plan::{call_home, evacuate, fail_over, return_home, returns};
 use crate::scheduler::Space;
 use crate::state::State;
 use crate::state::tests::commands;
@@ -198,43 +198,6 @@ fn a_cordon_ends_the_way_home_and_a_snapshot_keeps_the_plan() {
     assert!(workload.state.drain_plan(node).is_some());
     workload.apply(commands::cordon(node, "")).unwrap();
     assert!(workload.state.drain_plan(node).is_none());
-}
-
-#[test]
-fn a_repeated_drain_remembers_the_vms_that_have_left() {
-    let (mut workload, node, _) = begun(4);
-    let plan = workload.state.plan_of(DRAIN);
-    let round = drain_round(
-        &workload.state,
-        &Space::default(),
-        node,
-        plan,
-        &BTreeSet::new(),
-    );
-    let step = round.plan.steps[0];
-    carry_out(&mut workload, step, &mut 0);
-    let abort = ClusterCommand::AbortOperation {
-        operation: DRAIN,
-        reason: "on request".into(),
-    };
-    workload.apply(Command::Cluster(abort)).unwrap();
-    let kept = |state: &State| -> Vec<(GuestId, NodeId)> {
-        let mut plan = commands::drain_plan(node, DRAIN, []);
-        keep_earlier_moves(state, &mut plan);
-        plan.moves
-            .iter()
-            .map(|one| (one.guest, one.target))
-            .collect()
-    };
-    assert_eq!(kept(&workload.state), [(step.guest, step.node)]);
-
-    workload.apply(commands::stop(step.guest)).unwrap();
-    workload.report(step.guest, ObservedState::Stopped).unwrap();
-    assert_eq!(kept(&workload.state), [(step.guest, step.node)]);
-
-    // The drain of a node in service starts afresh.
-    workload.apply(commands::uncordon(node)).unwrap();
-    assert_eq!(kept(&workload.state), []);
 }
 
 #[test]

@@ -2,12 +2,12 @@
 
 use godwit_proto::cluster::{
     ChangeStatus, EventKind, GrowthPhase, Guest, Job, JobPhase, Meta, Migration, MigrationPhase,
-    MigrationReason, MigrationResize, MoveOutcome, Object, ObjectRef, ObservedState, Operation,
-    OperationKind, OperationRecord, OperationState, OperationType as Type, Rebalance, Roll,
-    RollStep, RunIntent, Volume, VolumeReplica,
+    MigrationReason, MigrationResize, MoveOutcome, Node, Object, ObjectRef, ObservedState,
+    Operation, OperationKind, OperationRecord, OperationState, OperationType as Type, Rebalance,
+    Roll, RollStep, RunIntent, Volume, VolumeReplica,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::id::{OperationId, Timestamp};
+use godwit_proto::id::{NodeId, OperationId, Timestamp};
 
 use super::records::record_name;
 use crate::state::{Context, State, upgrade_migration_id};
@@ -66,6 +66,7 @@ impl State {
             ObjectRef::Volume(id) => self
                 .volume(id)
                 .map(|volume| begun_on_volume(context, volume)),
+            ObjectRef::Node(id) => self.begun_restore(id).map(|found| vec![found]),
             ObjectRef::Settings => self.settings.ca.replacement.as_ref().map(|_| {
                 vec![Beginning {
                     kind: Type::CaReplacement,
@@ -128,7 +129,7 @@ impl State {
         found.retain(|one| {
             let is_new = matches!(
                 one.kind,
-                Type::Resync | Type::StandbySeeding | Type::CaReplacement
+                Type::Resync | Type::StandbySeeding | Type::CaReplacement | Type::NodeRestore
             );
             !is_new || self.has_level_5()
         });
@@ -139,7 +140,9 @@ impl State {
         let found = match record.kind {
             Type::Migration | Type::VmUpgrade => self.subject(record).map(migration_outcome),
             Type::Failover | Type::Reboot => self.subject(record).map(start_outcome),
-            Type::HardwareChange => self.subject(record).map(hardware_outcome),
+            Type::HardwareChange => self
+                .subject(record)
+                .map(|guest| self.hardware_outcome(guest)),
             Type::Snapshot
             | Type::Rollback
             | Type::Clone
@@ -169,8 +172,27 @@ impl State {
                 .subject(record)
                 .map(|guest| seeding_outcome(guest, record)),
             Type::CaReplacement => Some(self.settings.ca.replacement.is_none().then_some(Ok(()))),
+            Type::NodeRestore => self
+                .subject(record)
+                .map(|node: &Node| self.restore_outcome(node.id)),
         };
         found.unwrap_or_else(|| Some(canceled("the object of the operation was deleted")))
+    }
+
+    pub(in crate::state) fn hardware_outcome(&self, guest: &Guest) -> Outcome {
+        let status = guest.controls.change.as_ref().map(|change| &change.status);
+        Some(match status {
+            Some(ChangeStatus::Applying) => return None,
+            Some(ChangeStatus::AwaitsGuest(reason)) if !self.has_level_5() => {
+                let fix = "the change continues when the guest responds, or at the VM's next start";
+                Err(CodedError::new(ErrorCode::TimedOut, reason.as_str()).with_fix(fix))
+            }
+            // The node has done its part, and the VM shows the rest as pending.
+            None | Some(ChangeStatus::NeedsRestart | ChangeStatus::AwaitsGuest(_)) => Ok(()),
+            Some(ChangeStatus::Failed(reason)) => {
+                Err(CodedError::new(ErrorCode::WrongState, reason.as_str()))
+            }
+        })
     }
 
     pub(super) fn subject<T: Object>(&self, record: &OperationRecord) -> Option<&T> {
@@ -204,6 +226,30 @@ impl State {
         })
         .chain(seeding)
         .collect()
+    }
+
+    fn begun_restore(&self, node: NodeId) -> Option<Beginning> {
+        self.pending_returns(self.restore_plan(node)?).next()?;
+        let is_parent = |roll: &&Roll| {
+            roll.batch()
+                .any(|one| (one.id, one.step) == (node, RollStep::Restoring))
+        };
+        Some(Beginning {
+            parent: self.active_roll().filter(is_parent).map(|roll| roll.id),
+            ..Beginning::on(Type::NodeRestore, self.node(node)?, [])
+        })
+    }
+
+    fn restore_outcome(&self, node: NodeId) -> Outcome {
+        let Some(plan) = self.restore_plan(node) else {
+            return Some(canceled("the restore was canceled"));
+        };
+        if self.pending_returns(plan).next().is_some() {
+            return None;
+        }
+        // In post-copy, a VM that is back still needs its source, and cannot be changed.
+        let mut serving = plan.moves.iter().filter_map(|one| self.follows(one.guest));
+        serving.all(|one| one.target != node).then_some(Ok(()))
     }
 
     fn begun_migration(&self, migration: &Migration) -> Beginning {
@@ -327,23 +373,6 @@ fn start_outcome(guest: &Guest) -> Outcome {
         ObservedState::Running | ObservedState::Paused if !guest.controls.is_rebooting => Ok(()),
         _ => return None,
     })
-}
-
-pub(in crate::state) fn hardware_outcome(guest: &Guest) -> Outcome {
-    Some(
-        match guest.controls.change.as_ref().map(|change| &change.status) {
-            Some(ChangeStatus::Applying) => return None,
-            None | Some(ChangeStatus::NeedsRestart) => Ok(()),
-            Some(ChangeStatus::AwaitsGuest(reason)) => Err(CodedError::new(
-                ErrorCode::TimedOut,
-                reason.as_str(),
-            )
-            .with_fix("the change continues when the guest responds, or at the VM's next start")),
-            Some(ChangeStatus::Failed(reason)) => {
-                Err(CodedError::new(ErrorCode::WrongState, reason.as_str()))
-            }
-        },
-    )
 }
 
 fn job_outcome(job: &Job) -> Outcome {

@@ -2,15 +2,17 @@
 
 use godwit_proto::cluster::{
     BackupCommand, ClusterCommand, Command, GrowthPhase, Guest, Job, JobPhase, Migration,
-    MigrationPhase, MoveOutcome, ObjectRef, Operation, OperationKind, OperationRecord,
-    OperationState, OperationType as Type, Rebalance, RebalanceCommand, ReplicaChange,
-    ReplicaCommand, ResourceCommand, Roll, RollChange, RollCommand, RollStep, Volume,
-    VolumeReplica, limits,
+    MigrationPhase, MoveOutcome, Node, NodeCommand, ObjectRef, Operation, OperationKind,
+    OperationRecord, OperationState, OperationType as Type, Rebalance, RebalanceCommand,
+    ReplicaChange, ReplicaCommand, ResourceCommand, Roll, RollChange, RollCommand, RollStep,
+    Volume, VolumeReplica, limits,
 };
 use godwit_proto::id::{MigrationId, NodeId};
 
 use super::VmAction;
 use super::lifecycle::pools_of_move;
+use crate::plan::{Return, returns};
+use crate::scheduler::{Rejection, Space, has_local_volumes};
 use crate::state::{JobPlace, Refusal, State};
 
 /// How far an operation is. It is only shown; no decision depends on it.
@@ -62,6 +64,7 @@ impl State {
             Type::Roll | Type::Upgrade => roll_progress(self.subject(record)?),
             Type::StandbySeeding => self.seeding_progress(self.subject(record)?)?,
             Type::CaReplacement => self.ca_progress()?,
+            Type::NodeRestore => self.restore_progress(self.subject(record)?)?,
         };
         progress.waits_for.dedup();
         progress.waits_for.truncate(limits::MAX_BLOCKERS);
@@ -94,6 +97,10 @@ impl State {
                 change: RollChange::Abort,
             }),
             (_, ObjectRef::Rebalance(id)) => Command::Rebalance(RebalanceCommand::Abort(id)),
+            // The node is uncordoned already, so this only ends the plan.
+            (Type::NodeRestore, ObjectRef::Node(node)) => {
+                Command::Node(NodeCommand::Uncordon { node, plan: None })
+            }
             (Type::Resize, ObjectRef::Volume(id))
                 if let Some(growth) = self.volume(id).and_then(Volume::growing) =>
             {
@@ -333,6 +340,27 @@ impl State {
                 )
                 .collect(),
         }
+    }
+
+    fn restore_progress(&self, node: &Node) -> Option<Progress> {
+        let plan = self.restore_plan(node.id)?;
+        let statuses = returns(self, &Space::default(), plan).into_iter();
+        let reasons = statuses.filter_map(|(id, status)| {
+            let (guest, name) = (self.guest(id)?, self.called(ObjectRef::Guest(id)));
+            match status {
+                Return::Waiting => self.in_the_way(guest, VmAction::Drain),
+                // The free space in local pools is not in the log.
+                Return::Held(reasons) if !has_local_volumes(self, guest) => {
+                    Some(format!("{name}: {}", Rejection::join(&reasons)))
+                }
+                _ => None,
+            }
+        });
+        Some(Progress {
+            phase: "migrating",
+            percent: percent(self.pending_returns(plan).count(), plan.moves.len()),
+            waits_for: self.down([node.id]).into_iter().chain(reasons).collect(),
+        })
     }
 
     fn rebalance_progress(&self, rebalance: &Rebalance) -> Progress {

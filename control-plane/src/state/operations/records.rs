@@ -4,10 +4,10 @@
 use std::collections::BTreeSet;
 
 use godwit_proto::cluster::{
-    Guest, Job, Migration, Object, ObjectRef, Operation, OperationRecord, OperationType, Rebalance,
-    Volume, limits, project_name,
+    Guest, Job, Migration, Node, Object, ObjectRef, Operation, OperationRecord, OperationType,
+    Rebalance, Volume, limits, project_name,
 };
-use godwit_proto::id::OperationId;
+use godwit_proto::id::{NodeId, OperationId};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::lifecycle::Beginning;
@@ -32,7 +32,17 @@ impl State {
     /// Updates the records of everything that the current entry has changed.
     pub(in crate::state) fn track_operations(&mut self, context: &Context<'_>) {
         if self.has_level_4() {
-            let changed: BTreeSet<ObjectRef> = self.journal.changed_at(context.revision).collect();
+            let mut changed: BTreeSet<ObjectRef> =
+                self.journal.changed_at(context.revision).collect();
+            // A node's restore ends with a change of one of its VMs.
+            let key = |byte| {
+                (
+                    ObjectRef::Node(NodeId::from_bytes([byte; 16])),
+                    OperationType::NodeRestore,
+                )
+            };
+            let restores = self.index.open_records.range(key(0)..=key(0xff));
+            changed.extend(restores.map(|((node, _), _)| *node));
             for subject in changed {
                 self.track(context, subject);
             }
@@ -59,6 +69,7 @@ impl State {
             all::<Job>,
             all::<Guest>,
             all::<Volume>,
+            all::<Node>,
         ] {
             for subject in subjects(self) {
                 self.track(&context, subject);

@@ -6,7 +6,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use godwit_control_plane::controller::needs_space;
 use godwit_control_plane::plan::{
-    Evacuation, call_home, evacuate_with, keep_earlier_moves, skipped_by,
+    Evacuation, call_home, evacuate_with, forgotten_by_drain, skipped_by_restore,
 };
 use godwit_control_plane::scheduler::Space;
 use godwit_proto::api::{self, StartDrain, StartRestore};
@@ -141,7 +141,7 @@ pub(in super::super) async fn begin(
             epoch: None,
             departure: None,
         });
-        let mut plan = DrainPlan {
+        let plan = DrainPlan {
             node,
             operation,
             way: DrainWay::Out,
@@ -149,7 +149,7 @@ pub(in super::super) async fn begin(
             parallel: request.parallel,
             moves: moves.collect(),
         };
-        keep_earlier_moves(state, &mut plan);
+        warn_of_forgotten_vms(state, node);
         let drain = NodeCommand::Drain {
             node,
             operation,
@@ -168,6 +168,19 @@ pub(in super::super) async fn begin(
             dropped_terms(state, &request.terms)
         })
         .await)
+}
+
+/// Names the VMs that a new drain of `node` makes its restore forget.
+pub(super) fn warn_of_forgotten_vms(state: &Scoped<'_>, node: NodeId) {
+    let vms = forgotten_by_drain(state, node);
+    let names = Vec::from_iter(vms.iter().map(|guest| guest.meta.name.as_str()));
+    if !names.is_empty() {
+        state.access.warn(format!(
+            "below feature level 5, a restore of node {} knows only its latest drain; use `godwit vm migrate` to bring back the VMs of the previous one: {}",
+            view::named_node(state, node).name,
+            names.join(", ")
+        ));
+    }
 }
 
 pub(in super::super) async fn pause(
@@ -243,7 +256,14 @@ pub(in super::super) async fn restore(
                 error.with_fix("to allow VMs on the node again, run `godwit node uncordon`")
             );
         };
-        for guest in skipped_by(state, &plan) {
+        let (skipped, deferred) = skipped_by_restore(state, node.id);
+        if deferred > 0 {
+            state.access.warn(format!(
+                "one restore migrates at most {} VMs; when it is complete, run `godwit node restore {name}` again for the other {deferred}",
+                plan.moves.len()
+            ));
+        }
+        for guest in skipped {
             state.access.warn(format!(
                 "VM {} does not migrate back: it is stopped, is migrating, or has migrated since the drain",
                 guest.meta.name
@@ -281,6 +301,5 @@ pub(in super::super) async fn returns(
 }
 
 fn returning(state: &Scoped<'_>, space: &Space, node: NodeId) -> Option<api::Restore> {
-    let plan = state.drain_plan(node)?;
-    (plan.way == DrainWay::Home).then(|| view::returns(state, space, plan))
+    Some(view::returns(state, space, state.restore_plan(node)?))
 }

@@ -4,7 +4,7 @@ use axum::response::Response;
 use godwit_control_plane::state::upgrade_migration_id;
 use godwit_proto::api::{self, ReportRoll, RollReport, StartRoll};
 use godwit_proto::cluster::{
-    Command, DriverReport, Roll, RollChange, RollCommand, RollOptions, VmUpgradeStep,
+    Command, DriverReport, Roll, RollChange, RollCommand, RollOptions, RollStep, VmUpgradeStep,
 };
 use godwit_proto::codes::CodedError;
 use godwit_proto::codes::ErrorCode::{Conflict, FeatureLevel, InUse, NotFound, WrongState};
@@ -19,6 +19,7 @@ use super::super::object_request::{Action, Update};
 use super::super::openapi::{Routes, changes, creates};
 use super::super::service::{Api, Decision};
 use super::super::{find, view};
+use super::drains::warn_of_forgotten_vms;
 use super::operation_records::{CANCEL, LIST};
 use crate::access::Scoped;
 
@@ -106,7 +107,14 @@ async fn start(
 ) -> Result<Response, ApiError> {
     let roll = OperationId::from_bytes(random::id()?);
     let decide = |state: &Scoped<'_>| {
-        let change = RollChange::Start(options(&request), batches(state, &request)?);
+        let batches = batches(state, &request)?;
+        // An upgrade drains nothing, and a roll waits until a drained node is restored.
+        for &node in batches.iter().flatten() {
+            if !request.upgrade && !state.is_drained(node) {
+                warn_of_forgotten_vms(state, node);
+            }
+        }
+        let change = RollChange::Start(options(&request), batches);
         Ok(Decision::once(Command::Roll(RollCommand { roll, change })))
     };
     let asked = requester.request(&request);
@@ -118,6 +126,12 @@ async fn resume(
     Update(name, asked, request): Update<StartRoll>,
 ) -> Result<Response, ApiError> {
     let resume = |state: &Scoped<'_>| {
+        for node in &state.resolve::<Roll>(&name)?.nodes {
+            let has_vms = state.guests_on(node.id).next().is_some();
+            if node.step == RollStep::Cordoned || node.step == RollStep::Draining && has_vms {
+                warn_of_forgotten_vms(state, node.id);
+            }
+        }
         Ok(RollChange::Resume(
             options(&request),
             batches(state, &request)?,

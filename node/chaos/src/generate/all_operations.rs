@@ -18,10 +18,16 @@ const BUSES: [&str; 3] = ["virtio", "scsi", "nvme"];
 /// Long enough for the node's lease to expire.
 const FAILOVER_TIME: &str = "6s";
 
-/// The types that a scenario requests. Its faults cause resyncs; standbys and CA replacements have their own scenarios.
+/// The types that a scenario requests. Its faults cause resyncs, and its rolls restore nodes; standbys and CA replacements have their own scenarios.
 fn requested_types() -> Vec<OperationType> {
     let all = OperationType::ALL.iter().copied();
-    Vec::from_iter(all.filter(|kind| !kind.is_routine() && *kind != OperationType::CaReplacement))
+    Vec::from_iter(all.filter(|kind| {
+        !kind.is_routine()
+            && !matches!(
+                kind,
+                OperationType::CaReplacement | OperationType::NodeRestore
+            )
+    }))
 }
 
 /// An endless scenario of HA VMs with several replicated disks.
@@ -129,7 +135,8 @@ impl AllOperations {
             OperationType::Upgrade => ("upgrade-cluster".into(), 16),
             OperationType::Resync
             | OperationType::StandbySeeding
-            | OperationType::CaReplacement => {
+            | OperationType::CaReplacement
+            | OperationType::NodeRestore => {
                 unreachable!("{kind:?} is not among the requested types")
             }
         }

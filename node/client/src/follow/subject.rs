@@ -3,8 +3,8 @@
 //! There is none below feature level 4, on a daemon of release `2aef8829`, or after the cluster has forgotten it.
 
 use godwit_proto::api::{
-    Job, JobState, Migration, MigrationPhase, MoveState, Operation, OperationRecord,
-    OperationState, OperationStatus, Rebalance, Time, Volume,
+    Job, JobState, Migration, MigrationPhase, MoveState, Node, Operation, OperationRecord,
+    OperationState, OperationStatus, Rebalance, Restore, ReturnState, Time, Volume,
 };
 use godwit_proto::cluster::{OperationType, project_name};
 use godwit_proto::codes::{CodedError, ErrorCode};
@@ -34,6 +34,8 @@ pub enum Subject<'a> {
     VolumeMove(&'a Volume, &'a str),
     /// The scrub of a volume, which was read before the scrub was requested.
     Scrub(&'a Volume),
+    /// The restore of a drained node. Without a record, one that was canceled is not found.
+    NodeRestore(&'a Node),
 }
 
 pub(super) struct Reader<'a> {
@@ -58,12 +60,15 @@ impl<'a> Reader<'a> {
             | Subject::Rebalance(id) => id.into(),
             Subject::VolumeMove(volume, _) => name(OperationType::VolumeMove, volume),
             Subject::Scrub(volume) => name(OperationType::Scrub, volume),
+            Subject::NodeRestore(node) => {
+                format!("{}-{}", OperationType::NodeRestore.name(), node.name)
+            }
         };
         Self {
             follower,
-            // A verification or a prune is a job of `default`, whatever the current project.
+            // A verification or a prune is a job of `default`, whatever the current project, and a node has none.
             client: match subject {
-                Subject::Job(_) => follower.client.with_project(None),
+                Subject::Job(_) | Subject::NodeRestore(_) => follower.client.with_project(None),
                 _ => follower.client.clone(),
             },
             subject,
@@ -78,7 +83,7 @@ impl<'a> Reader<'a> {
         let show = self.client.show::<OperationRecord>(&name).document();
         match (self.follower.read(&show), self.subject) {
             // The name has selected an earlier operation, or this one is over already.
-            (Ok(record), Subject::VolumeMove(..) | Subject::Scrub(_))
+            (Ok(record), Subject::VolumeMove(..) | Subject::Scrub(_) | Subject::NodeRestore(_))
                 if record.id != name && !record.is_running() =>
             {
                 self.derive()
@@ -111,6 +116,11 @@ impl<'a> Reader<'a> {
                 of_move(follower.read(&client.show(&volume.id))?, pool)
             }
             Subject::Scrub(before) => of_scrub(follower.read(&client.show(&before.id))?, before),
+            Subject::NodeRestore(node) => {
+                let restore = follower.read(&client.restore_status(&node.id))?;
+                let migrations = follower.read(&client.list::<Migration>().stale(true))?;
+                of_restore(node, &restore, &migrations.items)
+            }
         };
         Ok(parse(json!(record))?)
     }
@@ -201,6 +211,26 @@ fn of_drain(drain: Operation) -> OperationRecord {
     let (phase, outcome) = of_state(drain.state);
     let head = (drain.id, drain.name, drain.revision, drain.created);
     record(head, OperationType::Drain.name(), phase, outcome)
+}
+
+fn of_restore(node: &Node, restore: &Restore, migrations: &[Migration]) -> OperationRecord {
+    let mut states = restore.guests.iter().map(|one| one.state);
+    let mut arrived = migrations.iter().filter(|one| one.target.id == node.id);
+    let is_running = states.any(|state| state.is_under_way() || state == ReturnState::Held)
+        || arrived.any(|one| one.memory_follows);
+    let outcome = (!is_running).then_some(Ok(()));
+    let head = (
+        node.id.clone(),
+        node.name.clone(),
+        restore.revision,
+        node.created,
+    );
+    record(
+        head,
+        OperationType::NodeRestore.name(),
+        "migrating",
+        outcome,
+    )
 }
 
 fn of_rebalance(found: Rebalance) -> OperationRecord {

@@ -5,9 +5,9 @@ mod tests;
 
 use godwit_control_plane::state::State;
 use godwit_proto::cluster::{
-    BackupCommand, CertificateCommand, ClusterCommand, Command, CordonCause, DrainWay, Entry,
-    GuestCommand, GuestControl, GuestFact, HealthCommand, Job, JobPhase, Labels, MigrationCommand,
-    Node, NodeCommand, NotifyCommand, OperationKind, OwnCordon, PoolChange, ReplicaChange,
+    BackupCommand, CertificateCommand, ClusterCommand, Command, CordonCause, Entry, GuestCommand,
+    GuestControl, GuestFact, HealthCommand, Job, JobPhase, Labels, MigrationCommand, Node,
+    NodeCommand, NotifyCommand, OperationKind, OwnCordon, PoolChange, ReplicaChange,
     ResourceCommand, RetentionChange, Task, released_text,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
@@ -276,14 +276,8 @@ impl Worker<'_> {
                 stop_blocked_s: None,
                 ..
             } => {
-                let earlier = self.state.drain_plan(self.id);
-                let earlier = earlier.filter(|earlier| earlier.way == DrainWay::Out);
                 let mut moves = plan.iter().flat_map(|plan| &plan.moves);
-                *node == self.id
-                    && moves.all(|one| {
-                        self.holds(one.guest)
-                            || earlier.is_some_and(|earlier| earlier.moves.contains(one))
-                    })
+                *node == self.id && moves.all(|one| self.holds(one.guest))
             }
             NodeCommand::Remove { node, force: false } => *node == self.id,
             _ => false,

@@ -579,8 +579,11 @@ pub(crate) fn follow_restore(
 ) -> Result<Document<Restore>, CodedError> {
     let begun = Instant::now();
     let (mut told, mut moved_at) = (String::new(), begun);
-    session.follower().until(|_| {
-        let now = session.poll(&session.client.restore_status(name).document())?;
+    let node = session.poll(&session.client.show::<Node>(name))?;
+    let status = session.client.restore_status(name).document();
+    // Prints the progress. Fails if only blocked VMs have remained for a while.
+    let mut report = || -> Result<Document<Restore>, CodedError> {
+        let now = session.poll(&status)?;
         let count = |state| now.guests.iter().filter(|one| one.state == state).count();
         let home = count(ReturnState::Home);
         let called = now.guests.len() - count(ReturnState::Elsewhere);
@@ -591,14 +594,6 @@ pub(crate) fn follow_restore(
             moved_at = Instant::now();
         }
         let is_over = !now.guests.iter().any(|one| one.state.is_under_way());
-        if is_over && home == called {
-            // In post-copy, a VM that is back still needs its source, and cannot be changed.
-            let migrations = session.poll(&session.client.list::<Migration>().stale(true))?;
-            let mut migrations = migrations.items.iter();
-            if !migrations.any(|one| one.memory_follows && one.target.id == now.node.id) {
-                return Ok(Some(now));
-            }
-        }
         if is_over && home < called && moved_at.elapsed() >= STANDSTILL_WITHOUT_PLACE {
             let text = format!(
                 "{} of {called} VMs cannot migrate back to node {name}",
@@ -613,13 +608,23 @@ pub(crate) fn follow_restore(
                 error.with_fix("resolve the blockers; the VMs then migrate back automatically")
             );
         }
-        check_timeout(
-            begun,
-            timeout,
-            &format!("not all VMs are back on node {name}"),
-        )?;
-        Ok(None)
-    })
+        Ok(now)
+    };
+    let record = session
+        .follower()
+        .follow(Subject::NodeRestore(&node), |_| {
+            report()?;
+            check_timeout(
+                begun,
+                timeout,
+                &format!("not all VMs are back on node {name}"),
+            )?;
+            Ok(ControlFlow::Continue(()))
+        })?;
+    // First, so that a canceled restore is not found, with or without a record.
+    let last = report()?;
+    record.result()?;
+    Ok(last)
 }
 
 #[cfg(test)]

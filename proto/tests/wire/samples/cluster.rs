@@ -8,9 +8,9 @@ use godwit_proto::cluster::{
     Meta, Migration, MigrationPhase, MigrationReason, Network, NetworkAttachment, NewGuest, Node,
     NodeCommand, NodeCpu, NodeProcessor, NodeState, ObjectRef, Observed, ObservedState, Operation,
     OperationKind, OperationState, Owner, Ownership, PlacementRule, PlannedMove, Pool, PoolKind,
-    ProposerLevel, RaiseLevel, Reign, Response, RoomForNodeLoss, RuleKind, RunIntent, Scheduling,
-    Scope, Settings, StateHeader, Strategy, Strength, Volume, VolumeAttachment, VolumeContent,
-    Window, XsaveComponent,
+    ProposerLevel, RaiseLevel, Reign, Response, RestoreList, RoomForNodeLoss, RuleKind, RunIntent,
+    Scheduling, Scope, Settings, StateHeader, Strategy, Strength, Volume, VolumeAttachment,
+    VolumeContent, Window, XsaveComponent,
 };
 use godwit_proto::guest::{BootSpec, HugePages, Kernel};
 use godwit_proto::id::{
@@ -595,6 +595,16 @@ fn objects() -> Vec<Sample> {
                         reason: "it is cordoned".into(),
                     }),
                 }],
+            },
+        ),
+        record(
+            "restore-list",
+            RestoreList {
+                node: NODE,
+                operation: OperationId::from_bytes([7; 16]),
+                parallel: Some(2),
+                has_ended: true,
+                vms: vec![(GUEST, NODE)],
             },
         ),
         record("room-for-node-loss", RoomForNodeLoss { kept: true }),

@@ -2,7 +2,7 @@
 
 use godwit_control_plane::workload::Workload;
 use godwit_proto::cluster::{
-    AbortCause, DrainPlan, FeatureLevel, NodeReport, PlannedMove, RaiseLevel,
+    AbortCause, DrainPlan, DrainWay, FeatureLevel, NodeReport, PlannedMove, RaiseLevel,
 };
 use godwit_proto::id::{IdentityId, OperationId, PoolId, TargetId};
 use godwit_proto::migrate::Terms;
@@ -116,7 +116,7 @@ fn a_worker_proposes_nothing_about_other_nodes_or_their_vms() {
 }
 
 #[test]
-fn a_workers_drain_names_another_nodes_vm_only_by_repeating_a_recorded_move() {
+fn a_workers_drain_cannot_name_another_nodes_vm() {
     let (mut workload, node) = cluster_with_worker();
     let guest = workload.state.guests().next().unwrap().id;
     let drain = |number, target| {
@@ -144,11 +144,10 @@ fn a_workers_drain_names_another_nodes_vm_only_by_repeating_a_recorded_move() {
             stop_blocked_s: None,
         })
     };
-    let [first, second] = [7, 8].map(|number| NodeId::from_bytes([number; 16]));
-    assert!(!allows(&workload, node, drain(1, first)));
-    workload.apply(drain(1, first)).unwrap();
-    assert!(allows(&workload, node, drain(2, first)));
-    assert!(!allows(&workload, node, drain(2, second)));
+    let target = NodeId::from_bytes([7; 16]);
+    assert!(!allows(&workload, node, drain(1, target)));
+    workload.apply(drain(1, target)).unwrap();
+    assert!(!allows(&workload, node, drain(2, target)));
 }
 
 #[test]

@@ -26,7 +26,11 @@ pub(crate) fn unfinished(client: &Client) -> Result<Option<Roll>, CodedError> {
 }
 
 /// Starts a roll or an upgrade, and returns its ID.
-pub(crate) fn start(client: &Client, request: &StartRoll) -> Result<String, CodedError> {
+pub(crate) fn start(
+    client: &Client,
+    request: &StartRoll,
+    warn: impl Fn(&[String]),
+) -> Result<String, CodedError> {
     // An earlier attempt may have succeeded without a response.
     let is_same = |roll: &Roll| (roll.upgrade, roll.driver) == (request.upgrade, request.driver);
     let timeout = Duration::from_secs(request.timeout_seconds.into());
@@ -35,7 +39,11 @@ pub(crate) fn start(client: &Client, request: &StartRoll) -> Result<String, Code
         .tolerating(timeout)
         .retry(|| match unfinished(client)?.filter(is_same) {
             Some(roll) => Ok(roll.id),
-            None => Ok(client.create(request).wait()?.id),
+            None => {
+                let started = client.create(request).wait()?;
+                warn(&started.warnings);
+                Ok(started.id)
+            }
         })
 }
 

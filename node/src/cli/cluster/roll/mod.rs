@@ -214,12 +214,14 @@ impl Roll {
         } else {
             let request = self.request(&plan, commands, driver);
             let roll = &match unfinished.roll {
-                Some(roll) => session
-                    .client
-                    .follower()
-                    .tolerating(timeout)
-                    .retry(|| Ok(session.client.resume_roll(&roll.id, &request).wait()?.id))?,
-                None => follow::start(&session.client, &request)?,
+                Some(roll) => {
+                    let resume = || session.client.resume_roll(&roll.id, &request);
+                    let follower = session.client.follower().tolerating(timeout);
+                    let resumed = follower.retry(|| Ok(resume().wait()?))?;
+                    session.warn(&resumed.warnings);
+                    resumed.id
+                }
+                None => follow::start(&session.client, &request, |texts| session.warn(texts))?,
             };
             session.say(IF_INTERRUPTED);
             Driver {

@@ -230,7 +230,7 @@ impl Run<'_> {
                     timeout_seconds,
                     ..StartRoll::default()
                 };
-                match follow::start(client, &request) {
+                match follow::start(client, &request, |_| ()) {
                     // An operator may upgrade VMs, but below feature level 5 only one at a time.
                     Err(error)
                         if error.code() == ErrorCode::Denied && outdated.nodes.is_empty() =>

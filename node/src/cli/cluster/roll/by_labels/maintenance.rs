@@ -96,7 +96,7 @@ impl Maintenance<'_> {
                 if is_needed {
                     self.say(node, "draining");
                     let drain = self.client().drain_node(&node.id, &request);
-                    drain.force(self.force).wait()?;
+                    self.session.warn(&drain.force(self.force).wait()?.warnings);
                 }
                 Ok(())
             })?;
