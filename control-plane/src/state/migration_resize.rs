@@ -7,7 +7,6 @@ use godwit_proto::cluster::{
 use godwit_proto::codes::CodedError;
 use godwit_proto::id::{GuestId, MigrationId, NodeId, OperationId};
 
-use super::operations::hardware_outcome;
 use super::{Context, Refusal, State, truncate_error};
 use crate::scheduler::Purpose;
 
@@ -69,7 +68,8 @@ impl State {
                 }
                 self.set_migration_resize(context, id, Some(MigrationResize::Applying));
             }
-            match self.guests.want(guest).map(hardware_outcome) {
+            let outcome = self.guests.want(guest).map(|vm| self.hardware_outcome(vm));
+            match outcome {
                 Ok(None) => {}
                 Ok(Some(Ok(()))) => self.set_migration_resize(context, id, None),
                 Ok(Some(Err(error))) => self.fail_vm_resize(context, id, guest, error),

@@ -16,6 +16,5 @@ mod records;
 
 pub use activities::Conflict;
 pub use conflicts::{Activity, VmAction};
-pub(super) use lifecycle::hardware_outcome;
 pub(crate) use lifecycle::resyncing;
 pub use progress::{Cancellation, Progress};

@@ -1,8 +1,8 @@
 //! Changes of a running VM's hardware.
 
 use godwit_proto::cluster::{
-    ChangeStatus, Command, GuestControl, MigrationCommand, ObservedState, RbdPool, ResourceCommand,
-    VolumeContent,
+    ChangeStatus, Command, GuestControl, MigrationCommand, ObjectRef, ObservedState,
+    OperationRecord, OperationType, RbdPool, ResourceCommand, VolumeContent,
 };
 use godwit_proto::id::{MigrationId, NetworkId, PoolId};
 use godwit_proto::process::HardwareStatus;
@@ -64,6 +64,24 @@ fn removals_leave_the_template_only_when_the_node_reports_them() {
     assert!(cluster.apply(delete.clone()).is_err());
     cluster.reach_target();
     cluster.apply(delete).unwrap();
+}
+
+#[test]
+fn the_resize_of_a_paused_vm_succeeds_and_stays_pending() {
+    let mut cluster = Cluster::with_local_disks();
+    cluster.control(GuestControl::Pause).unwrap();
+    cluster.want(|vm| vm.memory_bytes = 2 * GIB).unwrap();
+    let state = cluster.state();
+    let open = state.open_record(ObjectRef::Guest(VM), OperationType::HardwareChange);
+    let id = open.unwrap().id;
+    let report = cluster.hardware_report(|status| status.plugged_memory_bytes = GIB);
+    cluster.apply(report).unwrap();
+    assert!(matches!(
+        cluster.status(),
+        Some(ChangeStatus::AwaitsGuest(_))
+    ));
+    let record: &OperationRecord = cluster.state().object(id).unwrap();
+    assert!(record.ended.is_some() && record.error.is_none());
 }
 
 #[test]
