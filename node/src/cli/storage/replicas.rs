@@ -226,7 +226,7 @@ fn scrub(session: &Session, name: &str, wait: Wait) -> Result<(), CodedError> {
     let finished = volume.replication.as_ref().filter(|found| !found.scrubbing);
     if status == OperationStatus::Canceled {
         let text = format!("the scrub of volume {name} was canceled");
-        return Err(CodedError::new(ErrorCode::WrongState, text).with_fix(
+        return Err(CodedError::new(ErrorCode::Cancelled, text).with_fix(
             "run the command again, which starts a new scrub or says what prevents one",
         ));
     }

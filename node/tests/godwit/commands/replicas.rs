@@ -1,9 +1,13 @@
 //! The commands about replicas.
 
+use std::process::Stdio;
+
 use godwit_proto::cluster::{ReplicaChange, WriterReport};
+use godwit_testkit::until;
 
 use super::Daemon;
 use super::fake::node_id;
+use crate::support::until_exit;
 
 #[test]
 fn commands_show_the_state_of_replicas_and_reject_impossible_numbers() {
@@ -57,6 +61,12 @@ fn commands_show_the_state_of_replicas_and_reject_impossible_numbers() {
     }
     daemon.fake.admit_replica("v", 2);
     expect("volume show v", 0, "node b, pool local: in-sync");
+    let mut command = daemon.command("volume scrub v");
+    let mut scrub = command.stderr(Stdio::null()).spawn().unwrap();
+    until("the scrub is canceled", || {
+        daemon.run("operation cancel scrub-v").code == 0
+    });
+    assert_eq!(until_exit(&mut scrub).code(), Some(43));
     expect("volume scrub v --detach", 0, "scrubbing volume v");
     expect("volume move v --pool shared", 24, "local pool");
     expect("volume discard-replica v --node a", 24, "primary");
