@@ -125,6 +125,12 @@ fn a_wrong_token_moves_nothing() {
         refused.assert_error();
         assert_eq!(refused.stderr.lines().count(), 1, "{}", refused.stderr);
     }
+    // Nor does the right one while the VM is paused.
+    let mut client = Client::connect(&dir.join("a.sock")).unwrap();
+    client.pause().unwrap();
+    migrate(dir, "a.sock", &to, &token, "").assert_failure(ErrorCode::WrongState);
+    client.resume().unwrap();
+    drop(client);
     assert_healthy(&mut source);
     // The right one still does.
     migrate(dir, "a.sock", &to, &token, "").assert_success();

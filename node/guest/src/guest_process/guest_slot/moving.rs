@@ -115,6 +115,14 @@ impl GuestSlot {
         let mirrors = self.replicated_disks(&spec, request.terms.mode)?;
         let controls = self.begin_move(request, window)?;
         let guest = lease.present().guest.clone();
+        // Checked after `begin_move`, which waits for snapshots. A cluster pauses its VMs with a hold, and those can migrate.
+        if !owned && !guest.is_running() {
+            *self.migration() = Migration::None;
+            let text = "cannot migrate a standalone VM that is paused or has not started";
+            return Err(CodedError::new(ErrorCode::WrongState, text).with_fix(
+                "run `godwit vmm-ctl --socket SOCKET resume`, then migrate it with the same token",
+            ));
+        }
         // The memory that the target has kept of the guest is valid until pages have been sent.
         let arrived = locked(&self.arrived).clone();
         let dialers = &self.forecast_identities;
