@@ -144,9 +144,9 @@ pub trait Cluster: Images + super::Backups + super::Notifications {
         node: NodeId,
     ) -> BoxFuture<'_, Result<godwit_proto::api::HostReport, CodedError>>;
 
-    /// Refuses a path from which guests may not use files, according to this node's configuration. The path need not
-    /// exist.
-    fn allows(&self, path: String) -> BoxFuture<'_, Result<(), CodedError>>;
+    /// Refuses a path from which guests may not use files, according to this node's configuration. Returns whether
+    /// it exists on this node.
+    fn allows(&self, path: String) -> BoxFuture<'_, Result<bool, CodedError>>;
 
     /// Marks a directory of this node as that of a shared pool, so that other nodes recognise it. Without `pool`
     /// it only checks whether that is possible.

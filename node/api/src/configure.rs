@@ -115,6 +115,12 @@ impl<'a> Change<'a> {
         if let Some(warning) = boot_warning(&guest, &config.template) {
             api.access.warn(warning);
         }
+        for path in new_boot_files(&guest, &config.template) {
+            if matches!(api.cluster.allows(path.clone()).await, Ok(false)) {
+                let name = &guest.meta.name;
+                api.access.warn(format!("{path} does not exist on this node; VM {name} can boot only on a node that has it"));
+            }
+        }
         for warning in maximum_warnings(&guest, &config.template) {
             api.access.warn(warning);
         }
@@ -368,6 +374,26 @@ fn boot_warning(guest: &Guest, wanted: &GuestTemplate) -> Option<String> {
         );
     }
     Some(warning)
+}
+
+/// The files of the host that the VM boots from only after the change.
+fn new_boot_files(guest: &Guest, wanted: &GuestTemplate) -> Vec<String> {
+    let files = |template: &GuestTemplate| {
+        let mut files = Vec::new();
+        if let Kernel::File(path) = &template.boot.kernel
+            && path != Kernel::FIRST_DISK
+        {
+            files.push(path.clone());
+        }
+        files.extend(template.boot.initrd.clone());
+        if let Some(Firmware::File(path)) = &template.firmware {
+            files.push(path.clone());
+        }
+        files
+    };
+    let (before, mut added) = (files(&GuestConfig::of(guest).template), files(wanted));
+    added.retain(|path| !before.contains(path));
+    added
 }
 
 /// A VM may outgrow its maxima with a restart, so only a new one that is too small is a mistake.

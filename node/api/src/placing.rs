@@ -289,7 +289,7 @@ pub(super) async fn path(api: &Api, field: &str, path: &str) -> Result<(), Coded
         return Err(CodedError::new(ErrorCode::RequestInvalid, message));
     }
     let allowed = api.cluster.allows(path.into()).await;
-    allowed.map_err(|mut error| {
+    allowed.map(drop).map_err(|mut error| {
         error.message = format!("{field}: {}", error.message);
         error
     })

@@ -130,7 +130,7 @@ impl Cluster for ClusterCopy {
         })
     }
 
-    fn allows(&self, path: String) -> BoxFuture<'_, Result<(), CodedError>> {
+    fn allows(&self, path: String) -> BoxFuture<'_, Result<bool, CodedError>> {
         self.real.allows(path)
     }
 

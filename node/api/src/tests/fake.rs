@@ -515,10 +515,11 @@ impl Cluster for Fake {
     }
 
     /// Allows all paths except those in a directory `closed`.
-    fn allows(&self, path: String) -> BoxFuture<'_, Result<(), CodedError>> {
+    fn allows(&self, path: String) -> BoxFuture<'_, Result<bool, CodedError>> {
         let refused = CodedError::new(ErrorCode::RequestInvalid, format!("{path} is not allowed"));
         let is_open = !path.split('/').any(|part| part == "closed");
-        Box::pin(async move { is_open.then_some(()).ok_or(refused) })
+        let exists = !path.ends_with("/missing");
+        Box::pin(async move { is_open.then_some(exists).ok_or(refused) })
     }
 
     fn register_ceph(

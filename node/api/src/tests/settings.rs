@@ -216,6 +216,20 @@ async fn firmware_replaces_the_kernel_and_selects_its_nodes() {
 }
 
 #[tokio::test]
+async fn a_new_boot_file_that_does_not_exist_gets_a_warning() {
+    let world = World::with_vm(FeatureLevel::SUPPORTED, true).await;
+    for (boot, is_missing) in [
+        (json!({"kernel": "/srv/missing"}), true),
+        (json!({"kernel": "/srv/vmlinuz"}), false),
+        (json!({"initrd": "/srv/missing"}), true),
+    ] {
+        let changed = world.configure(json!({"boot": boot})).await.ok();
+        let warnings = changed["warnings"].to_string();
+        assert_eq!(warnings.contains("does not exist"), is_missing, "{changed}");
+    }
+}
+
+#[tokio::test]
 async fn a_member_gains_nothing_by_combining_settings() {
     let world = World::with_teams().await;
     let quota = json!({"memory_bytes": 1536 << 20});

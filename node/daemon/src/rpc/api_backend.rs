@@ -229,11 +229,14 @@ impl Cluster for ApiBackend {
         Box::pin(self.0.vm_requests.restart(node))
     }
 
-    fn allows(&self, path: String) -> BoxFuture<'_, Result<(), CodedError>> {
+    fn allows(&self, path: String) -> BoxFuture<'_, Result<bool, CodedError>> {
         let storage = self.0.storage.clone();
-        let resolve = move || storage.resolve_allowed_path(&path, ErrorCode::RequestInvalid);
+        let resolve = move || {
+            let resolved = storage.resolve_allowed_path(&path, ErrorCode::RequestInvalid);
+            resolved.map(|path| path.exists())
+        };
         // The path may lead to a network file system, which can block.
-        Box::pin(async move { run_blocking(resolve).await?.map(drop) })
+        Box::pin(async move { run_blocking(resolve).await? })
     }
 
     fn register_ceph(
