@@ -45,40 +45,28 @@ impl Client {
         };
         let call = self.set_guest_settings(guest, &request).force(force);
         match call.parse_as().wait() {
-            Err(error)
-                if error.code() == ErrorCode::NotFound && error.message.starts_with("API path") =>
-            {
+            Err(error) if is_unknown_route(&error) => {
                 self.change_by_released_routes(guest, values, force)
             }
             result => result,
         }
     }
 
-    fn change_by_released_routes(&self, guest: &str, values: &Values, force: bool) -> Changed {
-        let too_old = |name: &str| {
-            let text = format!("this node's version cannot change {name} of a VM");
-            Error::not_sent(
-                CodedError::new(ErrorCode::FeatureLevel, text)
-                    .with_fix("upgrade it with `godwit cluster upgrade`"),
-            )
-        };
+    /// Checks that `values` are valid, and that [`Client::change_guest`] has a route for each of them.
+    ///
+    /// # Errors
+    /// A value is invalid, the VM cannot be read, or the daemon is too old for one of the settings.
+    pub fn check_guest_settings(&self, guest: &str, values: &Values) -> Result<(), Error> {
         values.check().map_err(Error::not_sent)?;
-        let is_known = |key: &&String| {
-            RELEASED_ROUTES
-                .iter()
-                .any(|(_, keys)| keys.contains(&key.as_str()))
-        };
-        if let Some(key) = values.0.keys().find(|key| !is_known(key)) {
-            return Err(too_old(key));
+        match self.guest_settings(guest).wait() {
+            Err(error) if is_unknown_route(&error) => for_released_routes(values).map(drop),
+            result => result.map(drop),
         }
-        // For these routes, `null` means unchanged.
-        let mut explicit = values.clone();
-        for (setting, _) in values.of_vm().filter(|(_, value)| value.is_null()) {
-            match setting.default_value() {
-                Value::Null => return Err(too_old(setting.name)),
-                default => explicit.insert(setting.name, default),
-            }
-        }
+    }
+
+    fn change_by_released_routes(&self, guest: &str, values: &Values, force: bool) -> Changed {
+        values.check().map_err(Error::not_sent)?;
+        let explicit = for_released_routes(values)?;
         let (values, mut routes) = (&explicit, RELEASED_ROUTES);
         // The minimum must not exceed the memory at any step.
         if let (Some(memory), Some(_)) = (
@@ -154,6 +142,38 @@ impl Client {
     }
 }
 
+fn is_unknown_route(error: &Error) -> bool {
+    error.code() == ErrorCode::NotFound && error.message.starts_with("API path")
+}
+
+fn too_old(name: &str) -> Error {
+    let text = format!("this node's version cannot change {name} of a VM");
+    Error::not_sent(
+        CodedError::new(ErrorCode::FeatureLevel, text)
+            .with_fix("upgrade it with `godwit cluster upgrade`"),
+    )
+}
+
+/// `values` with the default in place of each `null`, which means unchanged for these routes.
+fn for_released_routes(values: &Values) -> Result<Values, Error> {
+    let is_known = |key: &&String| {
+        RELEASED_ROUTES
+            .iter()
+            .any(|(_, keys)| keys.contains(&key.as_str()))
+    };
+    if let Some(key) = values.0.keys().find(|key| !is_known(key)) {
+        return Err(too_old(key));
+    }
+    let mut explicit = values.clone();
+    for (setting, _) in values.of_vm().filter(|(_, value)| value.is_null()) {
+        match setting.default_value() {
+            Value::Null => return Err(too_old(setting.name)),
+            default => explicit.insert(setting.name, default),
+        }
+    }
+    Ok(explicit)
+}
+
 fn after_partial_change(error: Error, applied: &[&str]) -> Error {
     if applied.is_empty() {
         return error;
@@ -163,4 +183,25 @@ fn after_partial_change(error: Error, applied: &[&str]) -> Error {
         applied.join(", ")
     );
     error.causing(text)
+}
+
+#[cfg(test)]
+mod tests {
+    use godwit_proto::api::Failure;
+
+    use super::*;
+    use crate::tests::{response, serve};
+
+    #[test]
+    fn a_setting_that_an_older_daemon_cannot_change_is_found_without_a_write() {
+        let missing = CodedError::new(ErrorCode::NotFound, "API path not found");
+        let missing = response(404, &json!(Failure::from(&missing)).to_string());
+        let (client, server, _dir) = serve(vec![missing; 2]);
+        let check = |values: Value| client.check_guest_settings("web", &Values::of(&values));
+        check(json!({"vcpus": 2})).unwrap();
+        let error = check(json!({"vcpus": 2, "description": "new"})).unwrap_err();
+        assert_eq!(error.code(), ErrorCode::FeatureLevel);
+        let heads = server.join().unwrap();
+        assert!(heads.iter().all(|head| head.starts_with("GET ")));
+    }
 }

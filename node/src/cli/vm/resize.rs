@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use godwit_client::Subject;
-use godwit_proto::api::{Guest, MigrateAndResize, MigrateGuest, SetSize};
+use godwit_proto::api::{Guest, MigrateAndResize, MigrateGuest, Named, SetSize};
 use godwit_proto::cluster::FeatureLevel;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use serde_json::{Value, json};
@@ -26,14 +26,13 @@ pub(super) struct ResizeArgs {
 }
 
 impl ResizeArgs {
-    /// Returns the response to the change. `has_more` means that the command makes other changes afterward.
+    /// Returns the response to the change.
     pub(super) fn run(
         self,
         session: &Session,
         guest: &str,
         size: &SetSize,
         wait: Wait,
-        has_more: bool,
     ) -> Result<Value, CodedError> {
         let resize = |guest: &str| {
             session.change(session.client.set_guest_size(guest, size).force(self.force))
@@ -43,25 +42,7 @@ impl ResizeArgs {
             other => return other,
         };
         let guest: Guest = session.get(guest)?;
-        let Some(node) = &guest.node else {
-            return Err(rejected);
-        };
-        let pending = guest.pending.as_ref();
-        let vcpus = size.vcpus.or(pending.map(|pending| pending.vcpus));
-        let memory = size
-            .memory_bytes
-            .or(pending.map(|pending| pending.memory_bytes));
-        // The VM arrives with its current size, of which one part may be about to shrink.
-        let explain = session.client.explain_guest_with_size(
-            &guest.id,
-            vcpus.unwrap_or_default().max(guest.vcpus),
-            memory.unwrap_or_default().max(guest.memory_bytes),
-        );
-        let Some(target) = explain.wait()?.chosen else {
-            return Err(
-                rejected.with_fix("choose a smaller size, or free capacity; no other node can take the VM with that size")
-            );
-        };
+        let (node, target) = find_target(session, &guest, size, &rejected)?;
         let (name, from, to) = (&guest.name, &node.name, &target.name);
         let question =
             format!("The new size does not fit on node {from}. Migrate VM {name} to node {to}?");
@@ -70,26 +51,39 @@ impl ResizeArgs {
                 "add --migrate to move the VM to node {to} first, or choose a smaller size"
             )));
         }
+        let has_operations = session.feature_level()? >= FeatureLevel::OPERATIONS;
+        if session.client.is_dry_run() {
+            if has_operations {
+                self.begin(session, &guest, &target.id, size)?;
+            }
+            return Ok(Value::Null);
+        }
         session.say(&format!(
             "migrating VM {name} from node {from} to node {to}"
         ));
-        if has_more {
-            session.warn(&[
-                "only the size changes with the migration; if this command is interrupted, repeat it for the other settings".into(),
-            ]);
+        if has_operations {
+            return self.migrate_with_size(session, &guest, &target.id, size, wait);
         }
-        let resized = if session.feature_level()? >= FeatureLevel::OPERATIONS {
-            self.migrate_with_size(session, &guest, &target.id, size, wait)
-        } else {
-            migrate(session, &guest.id, &target.id, wait.limit(Duration::MAX))
-                .map_err(|error| error.causing(format!("VM {name} was not resized")))
-                .and_then(|()| resize(&guest.id))
+        migrate(session, &guest.id, &target.id, wait.limit(Duration::MAX))
+            .map_err(|error| error.causing(format!("VM {name} was not resized")))?;
+        resize(&guest.id)
+    }
+
+    /// Returns the ID of the migration.
+    fn begin(
+        self,
+        session: &Session,
+        guest: &Guest,
+        target: &str,
+        size: &SetSize,
+    ) -> Result<String, CodedError> {
+        let request = MigrateAndResize {
+            target: Some(target.into()),
+            size: Some(*size),
+            ..MigrateAndResize::default()
         };
-        resized.map_err(|error| match has_more {
-            true => error
-                .causing("the resize has not completed, so the other settings were not changed"),
-            false => error,
-        })
+        let call = session.client.migrate_and_resize(&guest.id, &request);
+        Ok(call.force(self.force).wait()?.id)
     }
 
     /// The cluster resizes the VM even if this command exits.
@@ -101,17 +95,8 @@ impl ResizeArgs {
         size: &SetSize,
         wait: Wait,
     ) -> Result<Value, CodedError> {
-        let request = MigrateAndResize {
-            target: Some(target.into()),
-            size: Some(*size),
-            ..MigrateAndResize::default()
-        };
-        let begun = session
-            .client
-            .migrate_and_resize(&guest.id, &request)
-            .force(self.force)
-            .wait()?;
-        let record = operation::follow(session, &begun.id, wait.limit(Duration::MAX))?;
+        let id = self.begin(session, guest, target, size)?;
+        let record = operation::follow(session, &id, wait.limit(Duration::MAX))?;
         let now = session.fetch(session.client.show::<Guest>(&guest.id).document())?;
         // A change that has reached the node is reported like one without a migration.
         let is_pending = now.pending != guest.pending
@@ -126,6 +111,31 @@ impl ResizeArgs {
         }
         Ok(json!({"revision": now.revision, "id": now.id, "object": now}))
     }
+}
+
+/// Returns the VM's node, which has `rejected` the new size, and a node on which it fits.
+pub(super) fn find_target<'a>(
+    session: &Session,
+    guest: &'a Guest,
+    size: &SetSize,
+    rejected: &CodedError,
+) -> Result<(&'a Named, Named), CodedError> {
+    let node = guest.node.as_ref().ok_or_else(|| rejected.clone())?;
+    let pending = guest.pending.as_ref();
+    let vcpus = size.vcpus.or(pending.map(|pending| pending.vcpus));
+    let memory = size
+        .memory_bytes
+        .or(pending.map(|pending| pending.memory_bytes));
+    // The VM arrives with its current size, of which one part may be about to shrink.
+    let explain = session.client.explain_guest_with_size(
+        &guest.id,
+        vcpus.unwrap_or_default().max(guest.vcpus),
+        memory.unwrap_or_default().max(guest.memory_bytes),
+    );
+    let fix =
+        "choose a smaller size, or free capacity; no other node can take the VM with that size";
+    let target = explain.wait()?.chosen;
+    Ok((node, target.ok_or_else(|| rejected.clone().with_fix(fix))?))
 }
 
 /// For clusters below feature level 4. Also waits for the end of post-copy, during which the VM cannot change.

@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::Name;
 use super::outcome::Outcome;
-use super::resize::ResizeArgs;
+use super::resize::{ResizeArgs, find_target};
 use super::stop::{grace_label, parse_grace};
 use crate::cli::common::allow_open::AllowOpen;
 use crate::cli::common::args::{parse_switch, split_commas};
@@ -23,11 +23,12 @@ use crate::cli::storage::replica_text::report_pending_protection;
 
 /// The settings that a VM's node may have no capacity for.
 const SIZE: [&str; 3] = ["vcpus", "memory_bytes", "queues"];
+const MIN_MEMORY: &str = "hardware.min_memory_bytes";
 
 /// Change a VM's settings
 ///
 /// Either all settings change, or none. What a running VM cannot take stays pending until its next start, for example after
-/// `godwit vm reboot`.
+/// `godwit vm reboot`. With --migrate, the other settings change first, and stay changed if the migration fails.
 #[derive(Args, Debug)]
 pub(super) struct Set {
     #[command(flatten)]
@@ -73,10 +74,18 @@ impl Set {
         }
         let guest = self.guest.find(session, Purpose::Use)?;
         check_ranges(&values)?;
-        let adds_tpm = values.get("pc.tpm") == Some(&true.into());
-        let requests = [adds_tpm, self.cancel_pending, !values.is_empty()].into_iter();
-        // Devices take requests of their own, so a mistake has to be found before the first one.
-        if requests.filter(|is_sent| *is_sent).count() + self.nics.len() > 1 {
+        let may_migrate = self.resize.migrate && !values.only(|one| !is_size(one)).is_empty();
+        let requests = [
+            adds_tpm(&values),
+            self.cancel_pending,
+            !values.is_empty(),
+            may_migrate,
+        ];
+        // Devices and migrations take separate requests, so a mistake has to be found before the first one.
+        if requests.into_iter().filter(|is_sent| *is_sent).count() + self.nics.len() > 1 {
+            // Release 2aef8829 has no dry runs.
+            session.client.check_guest_settings(&guest, &values)?;
+            self.check_nics(&session.get::<Guest>(&guest)?)?;
             session.rehearse(|copy| self.send(copy, &guest, &values).map(drop))?;
         }
         let changed = self.send(session, &guest, &values)?;
@@ -92,25 +101,100 @@ impl Set {
         }
     }
 
-    /// Returns the last response.
+    fn check_nics(&self, guest: &Guest) -> Result<(), CodedError> {
+        for wanted in &self.nics {
+            let id = &wanted.id;
+            let (text, fix) = match guest.networks.iter().find(|nic| nic.id == *id) {
+                None => (
+                    format!("VM {} has no NIC {id:?}", guest.name),
+                    "`godwit vm show` lists its NICs",
+                ),
+                Some(nic) if wanted.host_isolation == Some(true) && nic.address.is_none() => (
+                    format!("NIC {id}: host isolation requires a NAT network"),
+                    "give the hosts no address on the bridge, or use their firewall",
+                ),
+                Some(_) => continue,
+            };
+            return Err(CodedError::new(ErrorCode::RequestInvalid, text).with_fix(fix));
+        }
+        Ok(())
+    }
+
+    /// Returns the last response. An error says what the earlier requests have applied.
     fn send(
         &self,
         session: &mut Session,
         guest: &str,
         values: &Values,
     ) -> Result<Value, CodedError> {
-        super::tpm::prepare(session, guest, values)?;
-        let mut changed = Value::Null;
+        let mut applied = Vec::new();
+        let sent = self.send_requests(session, guest, values, &mut applied);
+        if applied.is_empty() || session.client.is_dry_run() {
+            return sent;
+        }
+        let mut left = option_names(values);
+        left.extend(self.nics.iter().map(nic_name));
+        left.retain(|name| !applied.contains(name));
+        let (applied, left) = (applied.join(", "), left.join(", "));
+        let text =
+            format!("VM {guest} was changed in part (applied: {applied}; not completed: {left})");
+        sent.map_err(|error| error.causing(text))
+    }
+
+    /// A migration comes last: the cluster completes it and the resize, so an interruption of the wait drops nothing.
+    fn send_requests(
+        &self,
+        session: &mut Session,
+        guest: &str,
+        values: &Values,
+        applied: &mut Vec<String>,
+    ) -> Result<Value, CodedError> {
+        if adds_tpm(values) {
+            super::tpm::prepare(session, guest, values)?;
+            applied.push("the disk for the TPM state".into());
+        }
+        let session = &*session;
+        let (mut changed, mut resize) = (Value::Null, None);
         if self.cancel_pending {
             changed = session.change(session.client.cancel_guest_change(guest))?;
+            applied.push("cancel-pending".into());
         }
         if !values.is_empty() {
-            changed = self.change(session, guest, values)?;
+            match self.change(session, guest, values, applied) {
+                Err(error) if error.code() == ErrorCode::Unschedulable => {
+                    let (before, size, after) = self.split(session, guest, values, error)?;
+                    if !before.is_empty() {
+                        changed = self.change(session, guest, &before, applied)?;
+                    }
+                    resize = Some((size, after));
+                }
+                result => changed = result?,
+            }
         }
         for nic in &self.nics {
             changed = session.change(session.client.set_guest_nic(guest, nic))?;
+            applied.push(nic_name(nic));
         }
-        Ok(changed)
+        let Some((size, after)) = resize else {
+            return Ok(changed);
+        };
+        if session.client.is_dry_run() {
+            return self.resize.run(session, guest, &size, self.wait);
+        }
+        if !changed.is_null() {
+            // A VM cannot migrate while its node applies a change.
+            Outcome::of(session, changed, self.wait)?;
+            session.say(&format!("applied {}", applied.join(", ")));
+        }
+        if !after.is_empty() {
+            session.warn(&["--min-memory needs the new size; if this command is interrupted, set it after the migration".into()]);
+        }
+        let resized = self.resize.run(session, guest, &size, self.wait)?;
+        applied.extend(option_names(&values.only(is_size)));
+        match after.is_empty() {
+            true => Ok(resized),
+            false => self.change(session, guest, &after, applied),
+        }
     }
 
     fn values(&self) -> Values {
@@ -130,47 +214,66 @@ impl Set {
         values
     }
 
-    fn change(&self, session: &Session, guest: &str, values: &Values) -> Result<Value, CodedError> {
-        let send = |values: &Values| {
-            let changed =
-                self.open
-                    .client(session)
-                    .change_guest(guest, values, self.resize.force)?;
-            if !session.client.is_dry_run() {
-                session.warn(&changed.warnings);
-            }
-            Ok::<_, CodedError>(changed.raw().clone())
-        };
-        let rejected = match send(values) {
-            Err(error) if error.code() == ErrorCode::Unschedulable => error,
-            other => return other,
-        };
-        // The real run may find a node for the new size.
-        if session.client.is_dry_run() {
-            return if self.resize.migrate {
-                Ok(Value::Null)
-            } else {
-                Err(rejected)
-            };
+    fn change(
+        &self,
+        session: &Session,
+        guest: &str,
+        values: &Values,
+        applied: &mut Vec<String>,
+    ) -> Result<Value, CodedError> {
+        let changed = self
+            .open
+            .client(session)
+            .change_guest(guest, values, self.resize.force)?;
+        if !session.client.is_dry_run() {
+            session.warn(&changed.warnings);
         }
-        let [size, rest] =
-            [true, false].map(|is_size| values.only(|one| SIZE.contains(&one.name) == is_size));
-        // A migration cannot be undone if the rest is rejected, so it is offered only for the size alone.
-        let size = serde_json::from_value::<SetSize>(size.0.into()).ok();
-        let size = size
-            .filter(|size| *size != SetSize::default() && (rest.is_empty() || self.resize.migrate));
-        let (size, has_more) = (
-            size.ok_or(rejected)?,
-            !rest.is_empty() || !self.nics.is_empty(),
-        );
-        let resized = self
-            .resize
-            .run(session, guest, &size, self.wait, has_more)?;
-        match rest.is_empty() {
-            true => Ok(resized),
-            false => send(&rest).map_err(|error| error.causing("only the size was changed")),
-        }
+        applied.extend(option_names(values));
+        Ok(changed.raw().clone())
     }
+
+    /// Splits a change that the VM's node has `rejected` into what precedes a migration, the size, and what needs that size.
+    fn split(
+        &self,
+        session: &Session,
+        guest: &str,
+        values: &Values,
+        rejected: CodedError,
+    ) -> Result<(Values, SetSize, Values), CodedError> {
+        let sizes = values.only(is_size);
+        // Without --migrate, the user may decline the migration, so nothing may change before it.
+        let is_alone = sizes == *values && self.nics.is_empty() && !session.client.is_dry_run();
+        let size = serde_json::from_value::<SetSize>(sizes.0.into()).unwrap_or_default();
+        if size == SetSize::default() || !(is_alone || self.resize.migrate) {
+            return Err(rejected);
+        }
+        let vm: Guest = session.get(guest)?;
+        // A new selector may admit other nodes.
+        if values.get("node_selector").is_none() {
+            find_target(session, &vm, &size, &rejected)?;
+        }
+        let needs_size = values.get(MIN_MEMORY).and_then(Value::as_u64) > Some(vm.memory_bytes);
+        let after = values.only(|one| needs_size && one.name == MIN_MEMORY);
+        let before = values.only(|one| !is_size(one) && after.get(one.name).is_none());
+        Ok((before, size, after))
+    }
+}
+
+fn is_size(setting: &Setting) -> bool {
+    SIZE.contains(&setting.name)
+}
+
+fn adds_tpm(values: &Values) -> bool {
+    values.get("pc.tpm") == Some(&true.into())
+}
+
+fn option_names(values: &Values) -> Vec<String> {
+    let settings = values.of_vm();
+    settings.map(|(one, _)| one.option.to_owned()).collect()
+}
+
+fn nic_name(nic: &SetNic) -> String {
+    format!("NIC {}", nic.id)
 }
 
 /// The API would name its own fields and units.

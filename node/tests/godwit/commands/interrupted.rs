@@ -139,18 +139,26 @@ fn commands_return_at_once_or_give_up_after_a_time_when_asked() {
 }
 
 #[test]
-fn a_resize_that_migrates_says_which_settings_an_interruption_leaves_unchanged() {
+fn an_interrupted_resize_that_migrates_drops_no_other_setting() {
     let daemon = Daemon::start();
     daemon.fake.raise_level();
     daemon.hold.store(true, Ordering::SeqCst);
     daemon.ok("vm create web --memory 1G --node a");
     daemon.ok("vm create big --memory 6G --node a");
-    let set = "vm set web --memory 3G --migrate --description large";
-    let said = interrupt(&daemon, set);
-    assert_contains(&said, "repeat it for the other settings");
+    let settings = || daemon.ok("vm settings web");
+    let set = "vm set web --memory 3G --migrate --description";
+    daemon.fails(63, "vm set web --memory 1T --migrate --description note-1");
+    daemon.fails(65, &format!("{set} note-1 --nic net9,anti-spoofing=off"));
+    assert!(!settings().contains("note-1"));
+
+    interrupt(&daemon, &format!("{set} note-2"));
+    assert_contains(&settings(), "note-2");
 
     daemon.ok("operation cancel migration-web");
-    let late = daemon.run(&format!("{set} --timeout 0"));
+    let late = daemon.run(&format!("{set} note-3 --timeout 0"));
     assert_eq!(late.code, 44, "{late:?}");
-    assert_contains(&late.stderr, "the other settings were not changed");
+    assert_contains(
+        &late.stderr,
+        "(applied: description; not completed: memory)",
+    );
 }
