@@ -106,6 +106,10 @@ set_up() {
     godwit volume create web --image debian --pool default --node bravo --replicas 3
     godwit vm create web --disk web --memory 256M --node bravo --failover restart --stop-grace 300 --timeout 600 \
         --net lan,mac=52:54:00:00:10:01 --net office,mac=52:54:00:00:10:02 --net default,mac=52:54:00:00:10:03
+    # Beside the first resync, the guest gets so little of its host's one CPU that its boot can time out.
+    godwit vm pause web
+    await shows '^web .* 3/3 in-sync' godwit volume list
+    godwit vm resume web
     await ssh web true
     await is_healthy
 }
