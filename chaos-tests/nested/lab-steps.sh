@@ -164,10 +164,18 @@ failover() {
     await is_healthy
 }
 
+# A slow host loses its standby until the timeout, which doubles with each loss, is long enough.
+stays_armed() {
+    for _ in {1..15}; do
+        shows '^standby +armed' godwit vm show web || return
+        sleep 1
+    done
+}
+
 standby() {
-    godwit vm set web --failover standby
-    await shows '^standby +armed' godwit vm show web
     remember
+    godwit vm set web --failover standby
+    await stays_armed
     down=$(host_of web)
     power off "$down"
     has_continued
