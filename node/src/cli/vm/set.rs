@@ -149,8 +149,7 @@ impl Set {
         values: &Values,
         applied: &mut Vec<String>,
     ) -> Result<Value, CodedError> {
-        if adds_tpm(values) {
-            super::tpm::prepare(session, guest, values)?;
+        if super::tpm::prepare(session, guest, values)? {
             applied.push("the disk for the TPM state".into());
         }
         let session = &*session;

@@ -10,15 +10,16 @@ use crate::cli::common::error::usage;
 use crate::cli::common::session::Session;
 
 /// Gives the VM a disk for the TPM state, if `request` needs one. A disk from an earlier TPM is used again.
+/// Returns whether it has added one.
 pub(super) fn prepare(
     session: &mut Session,
     guest: &str,
     values: &Values,
-) -> Result<(), CodedError> {
+) -> Result<bool, CodedError> {
     let pc = values.get("pc").cloned().unwrap_or_default();
     let request: Pc = serde_json::from_value(pc).unwrap_or_default();
     if request.tpm != Some(true) {
-        return Ok(());
+        return Ok(false);
     }
     let guest: Guest = session.get(guest)?;
     if guest
@@ -26,7 +27,7 @@ pub(super) fn prepare(
         .iter()
         .any(|disk| disk.id == DiskSpec::TPM_STATE)
     {
-        return Ok(());
+        return Ok(false);
     }
     if !request.over(guest.pc.over(Default::default())).is_pc() {
         return Err(usage("a TPM needs machine type pc", "add --machine pc"));
@@ -52,6 +53,6 @@ pub(super) fn prepare(
     };
     let added = session.change(session.client.add_guest_disk(&guest.id, &disk));
     added
-        .map(drop)
+        .map(|_| true)
         .inspect_err(|_| new_volumes::delete(session, &[volume]))
 }
