@@ -135,6 +135,9 @@ impl State {
         reason: &str,
     ) -> Result<ObjectRef, Refusal> {
         check::text("reason", reason)?;
+        if let Some(result) = self.cancel_restore(id) {
+            return result;
+        }
         let OperationKind::Drain { node } = self.want_operation(id)?.kind;
         let state = OperationState::Aborted {
             at: context.now,

@@ -1,7 +1,7 @@
 //! The plans of drains: what happens to each guest of a drained node, and which guests return to it.
 //!
-//! A node has at most one plan, that of its latest drain. Builds that know no plans have none, and the rest of the state
-//! does not depend on them.
+//! A node has at most one plan, that of its latest drain. Builds that know no plans have none, so only from feature
+//! level 5 does other state depend on them.
 
 use godwit_proto::cluster::{CordonCause, DrainPlan, ObjectRef, OperationKind, Scheduling, limits};
 use godwit_proto::id::{Epoch, GuestId, NodeId, OperationId};

@@ -6,11 +6,11 @@ use std::collections::BTreeSet;
 
 use godwit_proto::cluster::{
     CordonCause, DrainPlan, DrainWay, EventKind, Guest, Migration, MigrationReason, Node,
-    ObjectRef, Owner, PlannedMove, RestoreList, Scheduling, limits,
+    ObjectRef, OperationRecord, OperationType, Owner, PlannedMove, RestoreList, Scheduling, limits,
 };
 use godwit_proto::id::{GuestId, NodeId, OperationId};
 
-use super::{Context, State, is_active};
+use super::{Context, Refusal, State, is_active};
 
 /// The number of VMs that an event names.
 const MAX_NAMES: usize = 10;
@@ -159,6 +159,21 @@ impl State {
         if let Some(list) = self.restore_lists.get_mut(&node) {
             list.has_ended |= is_complete;
         }
+    }
+
+    /// Cancels a restore, which also ends the maintenance. `None` if `id` is not the record of a restore.
+    pub(super) fn cancel_restore(&mut self, id: OperationId) -> Option<Result<ObjectRef, Refusal>> {
+        let record = self.object::<OperationRecord>(id)?;
+        let (OperationType::NodeRestore, ObjectRef::Node(node)) = (record.kind, record.subject)
+        else {
+            return None;
+        };
+        let node = self.node(node).filter(|_| record.ended.is_none()).cloned();
+        Some(node.ok_or(Refusal::OperationEnded).map(|node| {
+            self.end_restore(node.id);
+            self.end_maintenance(&node);
+            ObjectRef::Node(node.id)
+        }))
     }
 
     /// Creates the lists from the plans when the feature level rises to 5.

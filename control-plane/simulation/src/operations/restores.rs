@@ -2,6 +2,7 @@
 
 use godwit_control_plane::plan::{call_home, evacuate, forgotten_by_drain};
 use godwit_control_plane::scheduler::Space;
+use godwit_control_plane::state::Cancellation;
 use godwit_control_plane::workload::Random;
 use godwit_proto::cluster::{
     Command, DrainPlan, DrainWay, FeatureLevel, NodeCommand, OperationRecord,
@@ -287,4 +288,18 @@ fn a_canceled_restore_migrates_no_more_vms_and_can_be_repeated() {
     assert_eq!(codes, [ErrorCode::Cancelled]);
 
     world.assert_restore_brings_all();
+}
+
+#[test]
+fn a_late_cancellation_of_a_restore_leaves_a_new_drain_alone() {
+    let mut world = World::drained(LEVEL);
+    world.restore();
+    let is_restore = |one: &&OperationRecord| one.kind == Type::NodeRestore;
+    let record = world.state.open_records().find(is_restore).unwrap();
+    let Ok(Cancellation::Command(cancel)) = world.state.cancellation(record) else {
+        panic!("the restore cannot be canceled");
+    };
+    world.drain();
+    assert_eq!(world.ask(*cancel), None);
+    assert!(world.state.is_drained(HOME));
 }

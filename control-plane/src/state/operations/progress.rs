@@ -2,10 +2,10 @@
 
 use godwit_proto::cluster::{
     BackupCommand, ClusterCommand, Command, GrowthPhase, Guest, Job, JobPhase, Migration,
-    MigrationPhase, MoveOutcome, Node, NodeCommand, ObjectRef, Operation, OperationKind,
-    OperationRecord, OperationState, OperationType as Type, Rebalance, RebalanceCommand,
-    ReplicaChange, ReplicaCommand, ResourceCommand, Roll, RollChange, RollCommand, RollStep,
-    Volume, VolumeReplica, limits,
+    MigrationPhase, MoveOutcome, Node, ObjectRef, Operation, OperationKind, OperationRecord,
+    OperationState, OperationType as Type, Rebalance, RebalanceCommand, ReplicaChange,
+    ReplicaCommand, ResourceCommand, Roll, RollChange, RollCommand, RollStep, Volume,
+    VolumeReplica, limits,
 };
 use godwit_proto::id::{MigrationId, NodeId};
 
@@ -97,10 +97,10 @@ impl State {
                 change: RollChange::Abort,
             }),
             (_, ObjectRef::Rebalance(id)) => Command::Rebalance(RebalanceCommand::Abort(id)),
-            // The node is uncordoned already, so this only ends the plan.
-            (Type::NodeRestore, ObjectRef::Node(node)) => {
-                Command::Node(NodeCommand::Uncordon { node, plan: None })
-            }
+            (Type::NodeRestore, _) => Command::Cluster(ClusterCommand::AbortOperation {
+                operation: record.id,
+                reason: "the restore was canceled".into(),
+            }),
             (Type::Resize, ObjectRef::Volume(id))
                 if let Some(growth) = self.volume(id).and_then(Volume::growing) =>
             {
