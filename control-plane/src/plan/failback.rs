@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use godwit_proto::cluster::{DrainPlan, DrainWay, Guest, Owner, PlannedMove, RestoreList, limits};
+use godwit_proto::cluster::{
+    DrainPlan, DrainWay, Guest, Owner, PlannedMove, RestoreList, RunIntent, limits,
+};
 use godwit_proto::id::{GuestId, NodeId};
 use godwit_proto::migrate::Terms;
 
@@ -56,7 +58,8 @@ pub fn forgotten_by_drain(state: &State, node: NodeId) -> Vec<&Guest> {
 
 fn moves_back(state: &State, list: &RestoreList) -> Vec<PlannedMove> {
     let moves = list.vms.iter().filter_map(|&(guest, sent_to)| {
-        let (host, epoch) = match owner(state.guest(guest)?) {
+        let found = state.guest(guest).filter(|found| !is_stopping(found))?;
+        let (host, epoch) = match owner(found) {
             Owner::Node { node, epoch } => (node, epoch),
             // The migration of an earlier restore may still fail.
             Owner::Moving(handoff) if handoff.target == list.node => {
@@ -72,6 +75,11 @@ fn moves_back(state: &State, list: &RestoreList) -> Vec<PlannedMove> {
         })
     });
     moves.collect()
+}
+
+/// Such a VM cannot migrate, and would hold a migration slot for its whole grace period.
+fn is_stopping(guest: &Guest) -> bool {
+    guest.intent == RunIntent::Stopped
 }
 
 /// A VM that migrates in place stays where it is.
@@ -117,7 +125,9 @@ fn standing(draft: &Draft<'_>, plan: &DrainPlan, one: &PlannedMove, guest: &Gues
     match owner(guest) {
         Owner::Node { node, .. } if node == plan.node => Return::Home,
         Owner::Moving(handoff) if handoff.target == plan.node => Return::Moving,
-        Owner::Node { epoch, .. } if Some(epoch) == one.epoch && moves(guest) => {
+        Owner::Node { epoch, .. }
+            if Some(epoch) == one.epoch && moves(guest) && !is_stopping(guest) =>
+        {
             match draft.refusal(guest, plan.node) {
                 None => Return::Waiting,
                 Some(rejections) if is_only_busy(&rejections) => Return::Waiting,

@@ -6,7 +6,8 @@ use std::collections::BTreeSet;
 
 use godwit_proto::cluster::{
     CordonCause, DrainPlan, DrainWay, EventKind, Guest, Migration, MigrationReason, Node,
-    ObjectRef, OperationRecord, OperationType, Owner, PlannedMove, RestoreList, Scheduling, limits,
+    ObjectRef, OperationRecord, OperationType, Owner, PlannedMove, RestoreList, RunIntent,
+    Scheduling, limits,
 };
 use godwit_proto::id::{GuestId, NodeId, OperationId};
 
@@ -212,7 +213,7 @@ fn add(list: &mut RestoreList, vms: &[(GuestId, NodeId)]) {
 }
 
 fn is_returning(guest: &Guest, planned: &PlannedMove) -> bool {
-    let is_running = is_active(&guest.observed.state);
+    let is_running = is_active(&guest.observed.state) && guest.intent != RunIntent::Stopped;
     let (epoch, can_return) = match guest.ownership.owner {
         Owner::Nobody => return false,
         Owner::Node { epoch, .. } => (epoch, is_running),

@@ -13,7 +13,7 @@ use proptest::prelude::*;
 use super::{DRAIN, SMALL, lapse, with_busiest};
 use crate::invariants;
 use crate::plan::{Evacuation, Return, Step, drain_round, survival};
-use crate::plan::{call_home, evacuate, fail_over, return_home, returns};
+use crate::plan::{call_home, evacuate, fail_over, return_home, returns, skipped_by_restore};
 use crate::scheduler::Space;
 use crate::state::State;
 use crate::state::tests::commands;
@@ -198,6 +198,21 @@ fn a_cordon_ends_the_way_home_and_a_snapshot_keeps_the_plan() {
     assert!(workload.state.drain_plan(node).is_some());
     workload.apply(commands::cordon(node, "")).unwrap();
     assert!(workload.state.drain_plan(node).is_none());
+}
+
+#[test]
+fn a_restore_does_not_wait_for_a_vm_that_is_shutting_down() {
+    let (mut workload, node, _) = begun(4);
+    drain_all(&mut workload, node);
+    let mut plan = call_home(&workload.state, node, Terms::default()).unwrap();
+    plan.parallel = Some(1);
+    workload.apply(commands::restore(plan.clone())).unwrap();
+    let next = |state: &State| return_home(state, &Space::default(), &plan, |_| true).steps[0];
+    let stopping = next(&workload.state).guest;
+    workload.apply(commands::stop(stopping)).unwrap();
+    assert_ne!(next(&workload.state).guest, stopping);
+    let (skipped, _) = skipped_by_restore(&workload.state, node);
+    assert!(skipped.iter().any(|guest| guest.id == stopping));
 }
 
 #[test]
