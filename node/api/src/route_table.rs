@@ -310,7 +310,7 @@ fn of_nodes(routes: Routes) -> Routes {
             commits::<Restore>(
                 202,
                 "restoreNode",
-                "Uncordons a node and migrates back the VMs that its latest drain moved.",
+                "Uncordons a node and migrates back the VMs that its drains moved.",
             )
             .note(
                 "VMs that were stopped, started or migrated after the drain stay where they are. \

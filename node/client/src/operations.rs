@@ -322,7 +322,7 @@ impl Client {
         self.post::<Node, _>(node, "drain", request)
     }
 
-    /// Uncordons a node, and migrates back the VMs that its latest drain moved.
+    /// Uncordons a node, and migrates back the VMs that its drains moved.
     pub fn restore_node(&self, node: &str, request: &StartRestore) -> Call<Written<Restore>> {
         self.post::<Node, _>(node, "restore", request)
     }

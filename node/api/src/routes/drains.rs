@@ -12,7 +12,7 @@ use godwit_control_plane::scheduler::Space;
 use godwit_proto::api::{self, StartDrain, StartRestore};
 use godwit_proto::cluster::{
     ClusterCommand, Command, DrainPlan, DrainWay, NodeCommand, ObjectRef, Operation,
-    OperationState, PlannedMove,
+    OperationState, Owner, PlannedMove, RunIntent,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{NodeId, OperationId};
@@ -264,8 +264,14 @@ pub(in super::super) async fn restore(
             ));
         }
         for guest in skipped {
+            let reason = match guest.ownership.owner {
+                Owner::Nobody => "it is not running",
+                _ if guest.intent == RunIntent::Stopped => "it is shutting down",
+                Owner::Moving(_) => "it is migrating",
+                Owner::Node { .. } => "it has moved to another node since the drain",
+            };
             state.access.warn(format!(
-                "VM {} does not migrate back: it is stopped, is migrating, or has migrated since the drain",
+                "VM {} does not migrate back: {reason}",
                 guest.meta.name
             ));
         }

@@ -537,6 +537,19 @@ pub(crate) fn survival(survival: &Survival) -> String {
 impl BringBack {
     pub(crate) fn execute(&self, session: &mut Session) -> Result<(), CodedError> {
         let name = &session.find::<Node>(&self.node, Purpose::Use)?;
+        let how = if session
+            .feature_level()
+            .is_ok_and(|level| level >= FeatureLevel::HEALTH)
+        {
+            let id = format!("node-restore-{}", session.get::<Node>(name)?.name);
+            format!(
+                "follow it with `godwit operation wait {id}`, or cancel it with `godwit operation cancel {id}`"
+            )
+        } else {
+            format!(
+                "follow it with `godwit node restore {name}`, or cancel it with `godwit node cordon {name}`"
+            )
+        };
         let request = StartRestore::default();
         let changed = session.change(session.client.restore_node(name, &request))?;
         if self.wait.is_detached() {
@@ -545,10 +558,6 @@ impl BringBack {
                 &format!("the VMs of node {name} are migrating back"),
             );
         }
-        let how = format!(
-            "follow it with `godwit node restore {name}`, or cancel it with `godwit node \
-             cordon {name}`"
-        );
         let _words = tell_on_interrupt(session.output, how);
         let status = follow_restore(session, name, self.wait.timeout()).map_err(|error| {
             if error.code() != ErrorCode::NotFound {

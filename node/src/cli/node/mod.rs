@@ -79,7 +79,7 @@ enum Command {
     /// command exits and lists the reasons. Ctrl-C exits the command, but the drain continues. Use `godwit node restore`
     /// to migrate the VMs back.
     Drain(Drain),
-    /// Uncordon a node and migrate back the VMs that its last drain moved away
+    /// Uncordon a node and migrate back the VMs that its drains moved away
     Restore(BringBack),
     PrepareShutdown(PrepareShutdown),
     Rename(self::rename::Rename),
