@@ -22,7 +22,7 @@ use godwit_vmm::memory::ram::MAX_BYTES;
 use godwit_vmm::memory::{heap, post_copy};
 use godwit_vmm::processor::ProcessorChoice;
 use tokio::runtime::Runtime;
-use tokio::sync::oneshot;
+use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
 use super::disks::{Disks, MemoryAndDisks};
@@ -127,11 +127,10 @@ pub fn receive_guest(
     let host = Host::new(machine, threads, here, teller.clone());
     let over = Flag::new().map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?;
     let over = Arc::new(over);
-    let stopped = signalled(signals, over.clone());
+    let stop = StopSignal::new(signals, over.clone());
     let (machine, ending) = (machine.clone(), machine.ending());
     let take_over = move || {
         let ended = run_on(&runtime, async move {
-            tokio::pin!(stopped);
             for _ in 0..=MAX_FORECASTS {
                 let watched = driver::Watched {
                     ended: ending.clone(),
@@ -139,7 +138,7 @@ pub fn receive_guest(
                 };
                 let link = tokio::select! {
                     link = receiver.accept(patience) => link,
-                    () = &mut stopped => {
+                    () = stop.received() => {
                         let text = "stopped while waiting for an incoming migration";
                         return Err(CodedError::new(ErrorCode::Cancelled, text));
                     }
@@ -147,7 +146,7 @@ pub fn receive_guest(
                 let mut link =
                     link.map_err(|error| CodedError::from_error(ErrorCode::PeerProtocol, &error))?;
                 driver::settle(&mut link.control).await?;
-                let cancelled = stopped.as_mut();
+                let cancelled = stop.received();
                 let received =
                     driver::receive(link, receiver, host.clone(), limits, watched, cancelled);
                 heap::keep_freed();
@@ -206,14 +205,13 @@ pub fn receive_for_bench(
         limits,
     } = Listening::at(door, &Faults::default(), invite)?;
     let over = Arc::new(Flag::new().map_err(|error| other(&error))?);
-    let stopped = signalled(signals, over.clone());
+    let stop = StopSignal::new(signals, over.clone());
     let (patience, here) = (door.patience, here.clone());
     let taken = run_on(&runtime, async move {
-        tokio::pin!(stopped);
         for taken in 0..=MAX_BENCH_GUESTS {
             let link = tokio::select! {
                 link = receiver.accept(patience) => link,
-                () = &mut stopped => return Ok(taken),
+                () = stop.received() => return Ok(taken),
             };
             let mut link = match link {
                 Ok(link) => link,
@@ -234,7 +232,7 @@ pub fn receive_for_bench(
                 ended: machine.ending(),
                 faults: Faults::default(),
             };
-            let cancelled = stopped.as_mut();
+            let cancelled = stop.received();
             let received = driver::receive(link, receiver, host, limits, watched, cancelled);
             let (outcome, again) = received.await;
             again.renew();
@@ -311,18 +309,26 @@ fn outcome_of(outcome: Outcome) -> Result<(), CodedError> {
     }
 }
 
-/// Completes when a signal asks the program to end, but never after `over` was raised.
-fn signalled(signals: Signals, over: Arc<Flag>) -> impl Future<Output = ()> {
-    let (tell, told) = oneshot::channel();
-    thread::spawn(move || {
-        let watched = [Watched::readable(&signals), Watched::readable(&*over)];
-        if let Ok([true, _]) = wait::ready(watched, None) {
-            // The future may have been dropped.
-            let _ = tell.send(());
-        }
-    });
-    async {
-        if told.await.is_err() {
+/// A signal that asks the program to end. A migration that is past its handover ignores it, so each wait sees it anew.
+struct StopSignal(watch::Receiver<()>);
+
+impl StopSignal {
+    /// Watches `signals` until `over` is raised.
+    fn new(signals: Signals, over: Arc<Flag>) -> Self {
+        let (tell, told) = watch::channel(());
+        thread::spawn(move || {
+            let watched = [Watched::readable(&signals), Watched::readable(&*over)];
+            if let Ok([true, _]) = wait::ready(watched, None) {
+                tell.send_replace(());
+            }
+        });
+        Self(told)
+    }
+
+    /// Completes once the signal has come.
+    async fn received(&self) {
+        let mut told = self.0.clone();
+        if told.changed().await.is_err() {
             std::future::pending::<()>().await;
         }
     }
