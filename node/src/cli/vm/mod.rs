@@ -523,6 +523,8 @@ pub(super) fn tell_started(
     let mut failed = None;
     let is_settled = |guest: &Guest| match guest.state {
         GuestState::Starting => false,
+        // A node also reports a VM as paused while it has no lease to run it, which a busy host soon renews.
+        GuestState::Paused => guest.pause_requested || guest.stall.is_some(),
         GuestState::Failed => failed.replace(guest.observed) == Some(guest.observed),
         _ => true,
     };
@@ -534,6 +536,8 @@ pub(super) fn tell_started(
         return Err(failed_to_start(&guest, failure.clone().into()));
     }
     session.warn(port_conflicts(&guest).as_slice());
+    let cause = guest.stall.as_ref().map(|stall| stall.message.clone());
+    session.warn(cause.as_slice());
     report_pending_protection(session, &guest);
     let (name, node) = (&guest.name, place(&guest));
     let line = match (guest.state, node.as_str()) {
