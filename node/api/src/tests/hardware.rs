@@ -245,6 +245,12 @@ async fn a_running_vm_has_a_new_device_at_once_and_an_old_one_until_its_node_rep
         "vcpus": 1, "memory_bytes": GIB, "remove": ["disk1"],
     });
     assert_eq!(vm["pending"], pending);
+    let paused = world.changed("POST pause", Value::Null).await;
+    assert_eq!(
+        paused["pending"]["reason"],
+        "it needs `godwit vm resume`, because the VM is paused; it is mounted"
+    );
+    world.changed("POST resume", Value::Null).await;
     let same_id = json!({"volume": "iso", "id": "disk1"});
     world.web("POST disks", same_id).await.refused(409, 61);
     let vm = world.changed("POST disks", json!({"volume": "iso"})).await;

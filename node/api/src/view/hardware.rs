@@ -30,6 +30,10 @@ pub(super) fn pending(guest: &Guest) -> Option<PendingChange> {
             PendingStatus::Applying,
             "the VM's node is applying it".into(),
         ),
+        ChangeStatus::AwaitsGuest(text) if guest.controls.is_paused => (
+            PendingStatus::AwaitsGuest,
+            format!("it needs `godwit vm resume`, because the VM is paused; {text}"),
+        ),
         ChangeStatus::AwaitsGuest(text) => (PendingStatus::AwaitsGuest, text.clone()),
         ChangeStatus::NeedsRestart => (PendingStatus::NeedsRestart, restart_reason(now, wanted)),
         ChangeStatus::Failed(text) => (PendingStatus::Failed, text.clone()),
