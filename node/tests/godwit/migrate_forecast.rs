@@ -14,7 +14,7 @@ use crate::moving::{
     Hold, SMALL_CHECK, assert_all_memory_intact, assert_healthy, assert_memory_intact, page_bytes,
     receive, report, request, run, run_idle, run_with_chaos, until_progress, with_disk,
 };
-use crate::support::{Ended, PATIENCE, godwit, temp_dir};
+use crate::support::{Ended, godwit, temp_dir};
 
 fn migrate(dir: &Path, to: &str, token: &str, more: &str) -> Ended {
     crate::moving::migrate(dir, "a.sock", to, token, more)
@@ -122,16 +122,10 @@ fn a_forecast_tells_that_memory_will_have_to_follow_the_guest() {
         dirty=8M,rate:40000,entropy:100,pattern:random";
     let mut source = run(dir, "a.sock", "2", cmdline);
     report(&mut source, "check id=", "filled");
+    report(&mut source, "dirty id=", "pages");
     let (_target, to, token) = receive(dir, "token", "");
-    let begun = Instant::now();
-    // In a second in which it gets no processor the guest writes little, and that is what is told then.
-    let forecast = loop {
-        let forecast = migrate(dir, &to, &token, "--bandwidth 2M --forecast=1").document();
-        if forecast["ending"] != "switch" {
-            break forecast;
-        }
-        assert!(begun.elapsed() < PATIENCE, "{forecast}");
-    };
+    // On a busy machine, the guest may get almost no CPU time in a single second.
+    let forecast = migrate(dir, &to, &token, "--bandwidth 2M --forecast=3").document();
     assert_eq!(forecast["ending"], "post-copy", "{forecast}");
     assert_eq!(forecast["converges"], false);
     assert_memory_intact(&mut source);

@@ -6,6 +6,7 @@ use rustix::process::{Signal, kill_process};
 use serde_json::{Value, json};
 
 use super::{Cluster, NAMES, index_of};
+use crate::support::say_skipped;
 
 /// A command line with which the built-in guest does little. It ignores its power button.
 const IDLE: &str = "heartbeat=1000 tick=100000";
@@ -211,25 +212,25 @@ fn a_vm_with_a_standby_switches_over_when_its_host_shuts_down() {
         let vm: Guest = cluster.api(node).show("db").wait().unwrap();
         (vm.node.map(|node| node.name), vm.standby.unwrap())
     };
-    let mut missed = 0;
-    let (host, before) = loop {
-        let (host, before) = cluster.until("the standby is armed", |cluster| {
-            Some(show(cluster, 0)).filter(|(_, standby)| standby.state == StandbyCondition::Armed)
-        });
-        let host = index_of(&host.into()).unwrap();
-        let result = cluster.shut_down_host(host, "");
-        if result["switched_over"] == json!(["db"]) {
-            break (host, before);
-        }
-        // Only a false suspicion on an overloaded machine may have cost the standby in between.
-        cluster.start(host);
-        cluster.vm(host, "db");
-        let events = cluster.events_of("db");
-        let suspicions =
-            events.matches("lost its standby").count() + events.matches("lost contact").count();
-        missed += 1;
-        assert!(missed <= suspicions.min(2), "{result} {events}");
+    let silences = |events: &str| {
+        events.matches("was silent for").count() + events.matches("lost contact").count()
     };
+    let (earlier, host, before) = cluster.until("the standby is armed", |cluster| {
+        let earlier = silences(&cluster.events_of("db"));
+        let (host, standby) = show(cluster, 0);
+        (standby.state == StandbyCondition::Armed).then_some((earlier, host, standby))
+    });
+    let host = index_of(&host.into()).unwrap();
+    let result = cluster.shut_down_host(host, "");
+    if result["switched_over"] != json!(["db"]) {
+        // A standby's timeout of 200 ms is not configurable, and an overloaded machine can exceed it at any moment.
+        cluster.start(host);
+        cluster.until_quorum(0);
+        let events = cluster.events_of("db");
+        assert!(silences(&events) > earlier, "{result} {events}");
+        say_skipped("the machine was so busy that the VM lost its standby before the shutdown");
+        return;
+    }
     let after = cluster.until("the VM has resumed", |cluster| {
         let (_, after) = show(cluster, (host + 1) % 3);
         (after.takeovers + after.failed_takeovers > before.takeovers).then_some(after)

@@ -327,10 +327,18 @@ fn a_vm_on_rbd_survives_a_lost_target_client_and_a_key_rotation() {
     let warnings = world.run(&rotate)["warnings"].to_string();
     assert!(warnings.contains("the new key: c;"), "{warnings}");
     world.cluster.start(2);
-    world.cluster.until("all nodes have the new key", |_| {
-        !world.run(&rotate)["warnings"]
-            .to_string()
-            .contains("the new key")
-    });
+    world.cluster.until_ready(2);
+    let key = world.ceph("ceph-authtool all.keyring -p -n client.admin");
+    world
+        .cluster
+        .until("node c fetches the new key", |cluster| {
+            let files = fs::read_dir(cluster.nodes[2].dir.join("ceph-keys")).unwrap();
+            let mut keys = files
+                .flatten()
+                .flat_map(|file| fs::read_to_string(file.path()));
+            keys.any(|found| found.contains(key.trim()))
+        });
+    let warnings = world.run(&rotate)["warnings"].to_string();
+    assert!(!warnings.contains("the new key"), "{warnings}");
     world.writes_on(&[0]);
 }
