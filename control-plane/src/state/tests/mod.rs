@@ -18,6 +18,7 @@ mod growth;
 mod guest_control;
 mod hardware_change;
 mod images;
+mod interrupted_operations;
 mod jobs;
 mod member_effects;
 mod migration_resize;
