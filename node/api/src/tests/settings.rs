@@ -216,6 +216,18 @@ async fn firmware_replaces_the_kernel_and_selects_its_nodes() {
 }
 
 #[tokio::test]
+async fn a_new_first_disk_gets_a_warning() {
+    let world = World::current();
+    world.volumes(&["v", "w"]).await;
+    let disks = json!([{"volume": "v", "id": "disk0"}, {"volume": "w", "id": "disk1"}]);
+    let vm = json!({"name": "db", "firmware": "auto", "disks": disks, "start": false});
+    world.create("guests", vm).await;
+    let changed = world.configure(json!({"boot_order": "disk1"})).await.ok();
+    let warnings = changed["warnings"].to_string();
+    assert!(warnings.contains("boots from disk1 first"), "{changed}");
+}
+
+#[tokio::test]
 async fn a_new_boot_file_that_does_not_exist_gets_a_warning() {
     let world = World::with_vm(FeatureLevel::SUPPORTED, true).await;
     for (boot, is_missing) in [

@@ -5,9 +5,11 @@ use std::os::unix::process::ExitStatusExt;
 use std::process::{Command, Stdio};
 use std::sync::atomic::Ordering;
 
+use godwit_proto::cluster::ReplicaChange;
 use godwit_testkit::until;
 use rustix::process::{Pid, Signal, kill_process};
 
+use super::fake::node_id;
 use super::{Daemon, Ran};
 use crate::support::{assert_contains, assert_starts, items, ran, until_exit};
 
@@ -80,6 +82,23 @@ fn ctrl_c_leaves_each_kind_of_operation_running_and_it_can_be_canceled() {
         let id = record["id"].as_str().unwrap();
         daemon.ok(&format!("operation cancel {id}"));
     }
+}
+
+#[test]
+fn ctrl_c_leaves_a_resync_and_a_scrub_running() {
+    let daemon = Daemon::start();
+    daemon.fake.raise_level();
+    daemon.ok("volume create v --pool local --size 1G");
+    daemon.ok("vm create db --disk v --failover restart");
+    daemon
+        .fake
+        .change_replicas("v", |_| ReplicaChange::Add(node_id(1)));
+    // This command follows the kinds that have no other one, all in the same way.
+    interrupt(&daemon, "operation wait resync-v");
+    daemon.fake.admit_replica("v", 2);
+    daemon.ok("operation wait resync-v");
+    interrupt(&daemon, "volume scrub v");
+    daemon.ok("operation cancel scrub-v");
 }
 
 #[test]
