@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 
 use godwit_proto::cluster::{
     CordonCause, DrainPlan, DrainWay, EventKind, Guest, Migration, MigrationReason, Node,
-    ObjectRef, OperationRecord, OperationType, Owner, PlannedMove, RestoreList, RunIntent,
-    Scheduling, limits,
+    ObjectRef, ObservedState, OperationRecord, OperationType, Owner, PlannedMove, RestoreList,
+    RunIntent, Scheduling, SkipReason, SkippedVms, limits,
 };
 use godwit_proto::id::{GuestId, NodeId, OperationId};
 
@@ -53,6 +53,49 @@ impl State {
             let guest = self.guest(one.guest);
             guest.is_some_and(|guest| is_returning(guest, one))
         })
+    }
+
+    /// Why a restore of `node` skips a VM of its list, given that it does.
+    #[must_use]
+    pub fn skip_reason(&self, node: NodeId, guest: &Guest) -> SkipReason {
+        let host = match guest.ownership.owner {
+            Owner::Nobody => return SkipReason::NotRunning,
+            Owner::Node { node, .. } => Some(node),
+            Owner::Moving(handoff) => handoff.is_in_place().then_some(handoff.source),
+        };
+        let is_listed_on = |host: NodeId| {
+            let list = self.restore_list(node);
+            list.is_some_and(|list| list.vms.contains(&(guest.id, host)))
+        };
+        let is_beyond = |plan: &DrainPlan| {
+            plan.moves.len() == limits::MAX_PLANNED_MOVES
+                && plan.moves.iter().all(|one| one.guest != guest.id)
+        };
+        match host {
+            _ if guest.intent == RunIntent::Stopped => SkipReason::ShuttingDown,
+            None => SkipReason::Migrating,
+            Some(host) if !is_listed_on(host) => SkipReason::Moved,
+            // The state stays unknown for a moment after the node is back.
+            Some(host)
+                if !self.holds_lease(host) || guest.observed.state == ObservedState::Unknown =>
+            {
+                SkipReason::NodeLost
+            }
+            _ if self.restore_plan(node).is_some_and(is_beyond) => SkipReason::LimitReached,
+            _ => SkipReason::Changed,
+        }
+    }
+
+    /// What the record of a node's restore says when that succeeds.
+    pub(super) fn skipped_vms(&self, node: NodeId) -> Option<Box<SkippedVms>> {
+        let away = self.vms_away(node);
+        let first = away.iter().take(limits::MAX_BLOCKERS);
+        let first = first.map(|guest| (guest.id, self.skip_reason(node, guest)));
+        let skipped = SkippedVms {
+            total: away.len() as u64,
+            first: first.collect(),
+        };
+        (skipped.total > 0).then(|| Box::new(skipped))
     }
 
     /// Adds the VMs of a new drain to its node's list, or starts a list if the previous maintenance has ended.

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{Blocker, Failure, Named};
+use crate::cluster::SkipReason;
 use crate::migrate::Terms;
 
 /// `GET /v1/nodes/{node}/drain`: the plan for draining a node.
@@ -193,6 +194,9 @@ pub struct Returning {
     /// The reason the VM cannot migrate back.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<Failure>,
+    /// Why the VM is no longer part of the restore, if its state is `elsewhere`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub skip_reason: Option<SkipReason>,
 }
 
 /// The state of a VM that migrates back to a drained node.

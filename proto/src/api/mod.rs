@@ -113,7 +113,7 @@ pub use node::{
     Scheduling,
 };
 pub use operation::{Blocker, Departure, Operation, OperationState, VolumeBlocker};
-pub use operation_record::{OperationObject, OperationRecord, OperationStatus};
+pub use operation_record::{OperationObject, OperationRecord, OperationStatus, SkippedVm};
 pub use page::{Page, Read, Written};
 pub use pc::Pc;
 pub use placement::{Explanation, Score, Verdict, VerdictKind};

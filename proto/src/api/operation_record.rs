@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{Failure, JobProgress, Named, Resource, Time};
+use crate::cluster::SkipReason;
 use crate::codes::{CodedError, ErrorCode};
 
 /// A long-running operation of any type.
@@ -28,6 +29,12 @@ pub struct OperationRecord {
     /// Why it failed or was canceled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<Failure>,
+    /// The VMs that a `node-restore` had not brought back when it succeeded, at most 64.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub skipped_vms: Vec<SkippedVm>,
+    /// The number of skipped VMs, including those that are not listed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub skipped_total: Option<u64>,
     /// The objects that it concerns, the main one first.
     pub objects: Vec<OperationObject>,
     /// The operation that started it.
@@ -68,6 +75,25 @@ impl OperationRecord {
         }
     }
 
+    /// What it has left undone although it has succeeded, one sentence each.
+    #[must_use]
+    pub fn warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::from_iter(self.skipped_vms.iter().map(|one| {
+            format!(
+                "VM {} has not migrated back: {}",
+                one.guest.name,
+                one.reason.text()
+            )
+        }));
+        if let Some(total) = self
+            .skipped_total
+            .filter(|total| *total > warnings.len() as u64)
+        {
+            warnings.push(format!("{total} VMs in total have not migrated back"));
+        }
+        warnings
+    }
+
     /// Its outcome, for a caller that has stopped waiting.
     ///
     /// # Errors
@@ -103,6 +129,16 @@ pub enum OperationStatus {
     Failed,
     /// It was canceled.
     Canceled,
+}
+
+/// A VM that a restore has not brought back to its node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct SkippedVm {
+    /// The VM.
+    pub guest: Named,
+    /// The reason at the end of the restore.
+    pub reason: SkipReason,
 }
 
 /// An object that an operation concerns.

@@ -44,6 +44,54 @@ pub struct RestoreList {
 }
 record!(RestoreList, Kind::RestoreList, version = 1);
 
+/// Why a restore does not bring a VM back to its node.
+#[derive(
+    Archive,
+    Serialize,
+    Deserialize,
+    serde::Serialize,
+    serde::Deserialize,
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "kebab-case")]
+pub enum SkipReason {
+    /// The VM is not running.
+    NotRunning,
+    /// The VM is shutting down.
+    ShuttingDown,
+    /// The VM is migrating to another node.
+    Migrating,
+    /// The VM is no longer on the node that the drain sent it to.
+    Moved,
+    /// The VM's node was lost.
+    NodeLost,
+    /// The restore has reached its maximum number of VMs. The next one continues.
+    LimitReached,
+    /// The VM was stopped, started or migrated during the restore.
+    Changed,
+}
+
+impl SkipReason {
+    /// The reason as a clause about the VM.
+    #[must_use]
+    pub const fn text(self) -> &'static str {
+        match self {
+            Self::NotRunning => "it is not running",
+            Self::ShuttingDown => "it is shutting down",
+            Self::Migrating => "it is migrating",
+            Self::Moved => "it has moved to another node since the drain",
+            Self::NodeLost => "its node was lost",
+            Self::LimitReached => "the restore has reached its limit of VMs, and must be repeated",
+            Self::Changed => "it was stopped, started or migrated meanwhile",
+        }
+    }
+}
+
 /// The direction of a plan.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DrainWay {

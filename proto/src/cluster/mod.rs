@@ -122,7 +122,7 @@ pub use cpu::{
     BootCpu, CpuBaseline, CpuDetails, CpuFeatures, CpuGrouping, CpuLevel, HostTsc, NodeCpu,
     NodeProcessor, XsaveComponent,
 };
-pub use drain_plan::{Departure, DrainPlan, DrainWay, PlannedMove, RestoreList};
+pub use drain_plan::{Departure, DrainPlan, DrainWay, PlannedMove, RestoreList, SkipReason};
 pub use entry::{Entry, EntryError, EntryHeader, MAX_ENTRY_BYTES};
 pub use event::{Event, EventKind};
 pub use feature_level::{CommittedLevel, FeatureLevel, ProposerLevel, RaiseLevel};
@@ -159,7 +159,7 @@ pub use node::{Capacity, CordonCause, KeyAccess, Node, NodeState, OwnCordon, Sch
 pub use notify::{Alert, HostFinding, NotifyCommand, ProblemKey, Receiver, SealedEndpoint};
 pub use object::{Object, ObjectRef};
 pub use operation::{Blocker, Operation, OperationKind, OperationState, VolumeBlocker};
-pub use operation_record::{OperationRecord, OperationType};
+pub use operation_record::{OperationRecord, OperationType, SkippedVms};
 pub use ownership::{Handoff, Owner, Ownership, Window};
 pub use pool_options::{PoolChange, PoolOptions, PoolStatus};
 pub use rbd::RbdPool;

@@ -2,9 +2,10 @@
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::{FeatureLevel, Meta, Object, ObjectRef, Task, limits, project_name};
+use super::{FeatureLevel, Meta, Object, ObjectRef, SkipReason, Task, limits, project_name};
 use crate::codes::CodedError;
-use crate::id::{OperationId, Timestamp};
+use crate::field::{self, Required};
+use crate::id::{GuestId, OperationId, Timestamp};
 use crate::record::Kind;
 use crate::{api, record};
 
@@ -31,8 +32,20 @@ pub struct OperationRecord {
     pub ended: Option<Timestamp>,
     /// Why it failed, or that it was canceled.
     pub error: Option<Box<CodedError>>,
+    /// The VMs that a node's restore had not brought back when it succeeded.
+    #[rkyv(with = Required<{ field::name("record.skipped") }, 5>)]
+    pub skipped: Option<Box<SkippedVms>>,
 }
 record!(OperationRecord, Kind::OperationRecord, version = 1);
+
+/// The VMs that a node's restore has skipped.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct SkippedVms {
+    /// Their number.
+    pub total: u64,
+    /// The first [`limits::MAX_BLOCKERS`] of them.
+    pub first: Vec<(GuestId, SkipReason)>,
+}
 
 macro_rules! types {
     ($($(#[$doc:meta])* $variant:ident = $name:literal,)*) => {

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use godwit_proto::cluster::{
-    ClusterCommand, Command, DrainPlan, MigrationReason, NodeCommand, ObservedState, Owner,
-    Scheduling,
+    ClusterCommand, Command, DrainPlan, FeatureLevel, MigrationReason, NodeCommand, ObservedState,
+    OperationRecord, OperationType, Owner, Scheduling, SkipReason, SkippedVms, limits,
 };
-use godwit_proto::id::{GuestId, MigrationId, NodeId};
+use godwit_proto::id::{GuestId, MigrationId, NodeId, OperationId};
 use godwit_proto::migrate::Terms;
 use proptest::prelude::*;
 
@@ -213,6 +213,114 @@ fn a_restore_does_not_wait_for_a_vm_that_is_shutting_down() {
     assert_ne!(next(&workload.state).guest, stopping);
     let (skipped, _) = skipped_by_restore(&workload.state, node);
     assert!(skipped.iter().any(|guest| guest.id == stopping));
+}
+
+/// Drains a node as far as possible, and raises the feature level to 5. Returns where each VM went.
+fn drain_and_raise(workload: &mut Workload, node: NodeId) -> Vec<(GuestId, NodeId)> {
+    let planned = evacuate(&workload.state, &Space::default(), node, false);
+    begin(workload, node, &planned);
+    let went = drain_all(workload, node);
+    if workload.state.drain_of(node).is_some() {
+        let (operation, reason) = (DRAIN, String::new());
+        let abort = ClusterCommand::AbortOperation { operation, reason };
+        workload.apply(Command::Cluster(abort)).unwrap();
+    }
+    workload.raise_level(FeatureLevel::SUPPORTED);
+    Vec::from_iter(went)
+}
+
+fn drain_again(workload: &mut Workload, node: NodeId, moves: Vec<(GuestId, NodeId)>) {
+    let operation = OperationId::from_bytes([2; 16]);
+    let drain = Command::Node(NodeCommand::Drain {
+        node,
+        operation,
+        plan: Some(Box::new(commands::drain_plan(node, operation, moves))),
+        use_reserve: true,
+        stopped_vms: false,
+        move_replicas: false,
+        stop_blocked_s: None,
+    });
+    workload.apply(drain).unwrap();
+}
+
+/// What the only restore has skipped.
+fn skipped_vms(state: &State) -> &SkippedVms {
+    let mut records = state.objects::<OperationRecord>();
+    let record = records
+        .find(|one| one.kind == OperationType::NodeRestore)
+        .unwrap();
+    assert!(
+        record.ended.is_some() && record.error.is_none(),
+        "{record:?}"
+    );
+    record.skipped.as_deref().unwrap()
+}
+
+#[test]
+fn the_record_of_a_restore_says_why_each_vm_stayed_away() {
+    let (mut workload, node) = with_busiest(4);
+    let went = drain_and_raise(&mut workload, node);
+    let [(stopped, _), others @ .., (lost, lost_node)] = &went[..] else {
+        panic!("{went:?}");
+    };
+    workload.report(*stopped, ObservedState::Stopped).unwrap();
+    let plan = call_home(&workload.state, node, Terms::default()).unwrap();
+    workload.apply(commands::restore(plan)).unwrap();
+    for (guest, _) in others {
+        workload.apply(commands::stop(*guest)).unwrap();
+    }
+    lapse(&mut workload, *lost_node);
+
+    let skipped = skipped_vms(&workload.state);
+    let reasons = BTreeMap::from_iter(skipped.first.iter().copied());
+    assert_eq!(skipped.total, went.len() as u64);
+    assert_eq!(reasons[stopped], SkipReason::NotRunning);
+    assert_eq!(reasons[&others[0].0], SkipReason::ShuttingDown);
+    assert_eq!(reasons[lost], SkipReason::NodeLost);
+    let restored = crate::state::tests::restored(&workload.state);
+    assert_eq!(skipped_vms(&restored), skipped);
+}
+
+#[test]
+fn a_list_longer_than_a_plan_takes_two_restores() {
+    let (mut workload, node) = with_busiest(4);
+    let went = drain_and_raise(&mut workload, node);
+    let (&last, others) = went.split_last().unwrap();
+    // One VM stands in for thousands, which would take long to create.
+    let moves = std::iter::repeat_n(others[0], limits::MAX_PLANNED_MOVES - 1).chain([last]);
+    drain_again(&mut workload, node, moves.collect());
+    let plan = call_home(&workload.state, node, Terms::default()).unwrap();
+    assert_eq!(plan.moves.len(), limits::MAX_PLANNED_MOVES);
+    assert_eq!(skipped_by_restore(&workload.state, node).1, went.len() - 2);
+    workload.apply(commands::restore(plan)).unwrap();
+    for (guest, _) in others {
+        workload.apply(commands::stop(*guest)).unwrap();
+    }
+
+    let state = &workload.state;
+    assert_eq!(skipped_vms(state).first.len(), limits::MAX_BLOCKERS);
+    assert!(skipped_vms(state).total > limits::MAX_PLANNED_MOVES as u64);
+    let reason = state.skip_reason(node, state.guest(last.0).unwrap());
+    assert_eq!(reason, SkipReason::LimitReached);
+    let next = call_home(state, node, Terms::default()).unwrap().moves;
+    assert_eq!(Vec::from_iter(next.iter().map(|one| one.guest)), [last.0]);
+}
+
+/// A worker stays drained after its host's boot, so the next shutdown drains it again.
+#[test]
+fn a_workers_second_drain_keeps_the_vms_of_its_first() {
+    let (_, node) = with_busiest(4);
+    let mut workload = Workload::full_with(SMALL, 4, |_, report| {
+        if report.id == node {
+            report.id = node.for_worker();
+        }
+    });
+    let worker = node.for_worker();
+    let went = drain_and_raise(&mut workload, worker);
+    drain_again(&mut workload, worker, Vec::new());
+    let plan = call_home(&workload.state, worker, Terms::default()).unwrap();
+    assert!(!went.is_empty());
+    assert_eq!(plan.moves.len(), went.len());
 }
 
 #[test]

@@ -113,8 +113,15 @@ impl State {
         record: &OperationRecord,
     ) -> Option<OperationRecord> {
         let error = self.outcome(record)?.err();
+        let skipped = match (record.kind, record.subject) {
+            (OperationType::NodeRestore, ObjectRef::Node(node)) if error.is_none() => {
+                self.skipped_vms(node)
+            }
+            _ => None,
+        };
         Some(OperationRecord {
             ended: Some(context.now),
+            skipped,
             error: error.map(|error| Box::new(truncate_error(error))),
             ..record.clone()
         })
@@ -158,6 +165,7 @@ impl State {
             requester: context.actor.into(),
             ended: None,
             error: None,
+            skipped: None,
         }
     }
 

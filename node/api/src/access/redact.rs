@@ -164,6 +164,7 @@ impl Redact for Migration {
 impl Redact for OperationRecord {
     fn redact(&mut self) {
         self.failure.redact();
+        self.skipped_vms.clear();
         self.waits_for.truncate(1);
         self.waits_for.fill(HIDDEN.into());
     }

@@ -12,7 +12,7 @@ use godwit_control_plane::scheduler::Space;
 use godwit_proto::api::{self, StartDrain, StartRestore};
 use godwit_proto::cluster::{
     ClusterCommand, Command, DrainPlan, DrainWay, NodeCommand, ObjectRef, Operation,
-    OperationState, Owner, PlannedMove, RunIntent,
+    OperationState, PlannedMove,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{NodeId, OperationId};
@@ -264,12 +264,7 @@ pub(in super::super) async fn restore(
             ));
         }
         for guest in skipped {
-            let reason = match guest.ownership.owner {
-                Owner::Nobody => "it is not running",
-                _ if guest.intent == RunIntent::Stopped => "it is shutting down",
-                Owner::Moving(_) => "it is migrating",
-                Owner::Node { .. } => "it has moved to another node since the drain",
-            };
+            let reason = state.skip_reason(node.id, guest).text();
             state.access.warn(format!(
                 "VM {} does not migrate back: {reason}",
                 guest.meta.name

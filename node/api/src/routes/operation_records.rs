@@ -5,7 +5,7 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use axum::response::Response;
 use godwit_control_plane::state::Cancellation;
-use godwit_proto::api::{self, JobProgress, Named, OperationObject, OperationStatus};
+use godwit_proto::api::{self, JobProgress, Named, OperationObject, OperationStatus, SkippedVm};
 use godwit_proto::cluster::{
     AccessRole, Applied, FeatureLevel, Job, JobPhase, ObjectRef, OperationRecord,
 };
@@ -21,6 +21,7 @@ use crate::list::ListQuery;
 use crate::object_request::Action;
 use crate::openapi::{Routes, commits, lists, shows};
 use crate::service::{Api, Decision, ReadQuery, shown};
+use crate::view::named_guest;
 
 /// The routes that replace those for one kind of operation.
 pub(crate) const LIST: &str = "GET /v1/operation-records";
@@ -48,6 +49,11 @@ impl Collection for OperationRecord {
                 let kind = object.kind().into();
                 Some(OperationObject { kind, id, name })
             });
+        let skipped = self.skipped.iter().flat_map(|skipped| &skipped.first);
+        let skipped = skipped.map(|&(id, reason)| SkippedVm {
+            guest: named_guest(state, id),
+            reason,
+        });
         state.access.redacted(api::OperationRecord {
             id: self.id.to_string(),
             name: self.meta.name.clone(),
@@ -62,6 +68,8 @@ impl Collection for OperationRecord {
             },
             ended: self.ended.map(Into::into),
             failure: self.error.as_deref().map(Into::into),
+            skipped_vms: skipped.collect(),
+            skipped_total: self.skipped.as_ref().map(|skipped| skipped.total),
             objects: objects.collect(),
             parent: self
                 .parent

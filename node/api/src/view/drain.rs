@@ -136,6 +136,8 @@ pub(in super::super) fn returns(
     let guests = plan::returns(state, space, plan)
         .into_iter()
         .map(|(guest, standing)| {
+            let skipped = state.guest(guest).filter(|_| standing == Return::Elsewhere);
+            let skip_reason = skipped.map(|found| state.skip_reason(plan.node, found));
             let guest = named_guest(state, guest);
             let (state, failure) = match standing {
                 Return::Home => (ReturnState::Home, None),
@@ -153,6 +155,7 @@ pub(in super::super) fn returns(
                 guest,
                 state,
                 failure,
+                skip_reason,
             }
         });
     Restore {

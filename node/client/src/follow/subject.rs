@@ -4,9 +4,9 @@
 
 use godwit_proto::api::{
     Job, JobState, Migration, MigrationPhase, MoveState, Node, Operation, OperationRecord,
-    OperationState, OperationStatus, Rebalance, Restore, ReturnState, Time, Volume,
+    OperationState, OperationStatus, Rebalance, Restore, ReturnState, SkippedVm, Time, Volume,
 };
-use godwit_proto::cluster::{OperationType, project_name};
+use godwit_proto::cluster::{OperationType, SkipReason, project_name};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use serde_json::json;
 
@@ -149,6 +149,8 @@ fn record(
         ended: None,
         phase: outcome.is_none().then(|| phase.into()),
         failure: outcome.and_then(Result::err).as_ref().map(Into::into),
+        skipped_vms: Vec::new(),
+        skipped_total: None,
         objects: Vec::new(),
         parent: None,
         requester: String::new(),
@@ -225,12 +227,22 @@ fn of_restore(node: &Node, restore: &Restore, migrations: &[Migration]) -> Opera
         restore.revision,
         node.created,
     );
-    record(
-        head,
-        OperationType::NodeRestore.name(),
-        "migrating",
-        outcome,
-    )
+    let skipped = restore.guests.iter();
+    let skipped = skipped.filter(|one| !is_running && one.state == ReturnState::Elsewhere);
+    let skipped_vms = Vec::from_iter(skipped.map(|one| SkippedVm {
+        guest: one.guest.clone(),
+        reason: one.skip_reason.unwrap_or(SkipReason::Changed),
+    }));
+    OperationRecord {
+        skipped_total: Some(skipped_vms.len() as u64).filter(|total| *total > 0),
+        skipped_vms,
+        ..record(
+            head,
+            OperationType::NodeRestore.name(),
+            "migrating",
+            outcome,
+        )
+    }
 }
 
 fn of_rebalance(found: Rebalance) -> OperationRecord {

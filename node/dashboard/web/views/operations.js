@@ -39,6 +39,8 @@ function row(operation, live) {
       h('small', {}, facts.filter(Boolean).join(', ')),
       live?.percent === undefined ? null : bar(live.percent / 100, `${live.percent}%`),
       (live?.waits_for ?? []).map((reason) => h('p', {}, `Waiting: ${reason}`)),
+      operation.skipped_total ? h('p', {}, `${count(operation.skipped_total, 'VM')} did not migrate back:`) : null,
+      (operation.skipped_vms ?? []).map((one) => h('p', {}, `${one.guest.name} (${one.reason.replace(/-/g, ' ')})`)),
       state === 'failed' ? h('p', { class: 'bad' }, sentence([failure.message, ...failure.causes ?? []].join(': '))) : null,
       state === 'failed' && failure.fix ? h('p', {}, 'Suggested fix: ', failure.fix) : null),
     (live ?? operation).cancelable ? button('Cancel', () => cancel(operation), { 'aria-label': `Cancel ${name}` }) : null);

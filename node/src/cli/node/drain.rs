@@ -567,20 +567,13 @@ impl BringBack {
             CodedError::new(ErrorCode::Cancelled, text)
         })?;
         let guests = status.guests.iter();
-        let (home, skipped): (Vec<_>, Vec<_>) =
-            guests.partition(|one| one.state == ReturnState::Home);
-        for one in skipped {
-            let vm = &one.guest.name;
-            session.warn(&[format!(
-                "VM {vm} has not migrated back: it was stopped or migrated meanwhile"
-            )]);
-        }
-        let line = format!("VMs migrated back to node {name}: {}", home.len());
+        let home = guests.filter(|one| one.state == ReturnState::Home).count();
+        let line = format!("VMs migrated back to node {name}: {home}");
         session.done(&status, &line)
     }
 }
 
-/// Reports the progress of a restore until all VMs are back.
+/// Reports the progress of a restore until it ends, and then the VMs that it has skipped.
 pub(crate) fn follow_restore(
     session: &Session,
     name: &str,
@@ -633,6 +626,7 @@ pub(crate) fn follow_restore(
     // First, so that a canceled restore is not found, with or without a record.
     let last = report()?;
     record.result()?;
+    session.warn(&record.warnings());
     Ok(last)
 }
 

@@ -155,8 +155,9 @@ fn show(session: &Session, name: &str) -> Result<(), CodedError> {
     session.done(&document, &text)
 }
 
-/// A job can succeed with a warning, such as a missing replica. It has the ID of its operation.
+/// A restore can succeed with a warning, and so can a job, which has the ID of its operation.
 fn show_notes(session: &Session, record: &OperationRecord) -> Result<(), CodedError> {
+    session.warn(&record.warnings());
     match session.fetch(session.client.show::<Job>(&record.id)) {
         Ok(job) => {
             for note in job.result.iter().flat_map(|result| &result.notes) {
@@ -228,6 +229,9 @@ fn table(records: &[Record]) -> String {
     ]);
     for record in records {
         let error = record.failure.as_ref().map(|failure| &failure.message);
+        let skipped = record
+            .skipped_total
+            .map(|total| format!("skipped VMs: {total}"));
         table.row(vec![
             record.id.chars().take(8).collect(),
             record.name.clone(),
@@ -238,6 +242,7 @@ fn table(records: &[Record]) -> String {
             error
                 .or(record.waits_for.first())
                 .cloned()
+                .or(skipped)
                 .unwrap_or_default(),
         ]);
     }

@@ -44,3 +44,14 @@ fn a_restore_names_the_vms_that_it_does_not_bring_back() {
     assert_contains(&restore.stderr, "VM db does not migrate back");
     assert!(!restore.stderr.contains("VM web"), "{restore:?}");
 }
+
+#[test]
+fn below_level_5_a_second_drain_names_the_vms_that_a_restore_forgets() {
+    let daemon = Daemon::start();
+    daemon.ok("vm create web --node a");
+    daemon.ok("node drain a --detach");
+    daemon.ok("vm migrate web --to b");
+    let second = daemon.run("node drain a --detach");
+    assert_eq!(second.code, 0, "{second:?}");
+    assert_contains(&second.stderr, "the VMs of the previous one: web");
+}

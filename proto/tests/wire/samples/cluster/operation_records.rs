@@ -1,8 +1,8 @@
 //! Samples of the records of operations.
 
-use godwit_proto::cluster::{OperationRecord, OperationType};
+use godwit_proto::cluster::{OperationRecord, OperationType, SkipReason, SkippedVms};
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::id::{GuestId, JobId, OperationId, Timestamp};
+use godwit_proto::id::{GuestId, JobId, NodeId, OperationId, Timestamp};
 
 use super::{ObjectRef, Sample, change_of, meta, record};
 
@@ -22,10 +22,26 @@ pub(super) fn records() -> Vec<Sample> {
             ErrorCode::Cancelled,
             "the job was canceled",
         ))),
+        skipped: None,
+    };
+    let node = ObjectRef::Node(NodeId::from_bytes([0xb4; 16]));
+    let restore = OperationRecord {
+        meta: meta("node-restore-alpha"),
+        kind: OperationType::NodeRestore,
+        subject: node,
+        objects: vec![node],
+        is_in_project: false,
+        error: None,
+        skipped: Some(Box::new(SkippedVms {
+            total: 1,
+            first: vec![(GuestId::from_bytes([0xb2; 16]), SkipReason::NodeLost)],
+        })),
+        ..operation.clone()
     };
     let change = change_of(ObjectRef::OperationRecord(id));
     vec![
         record("operation-record", operation),
+        record("operation-record-with-skipped-vms", restore),
         record("change-of-operation-record", change),
     ]
 }
