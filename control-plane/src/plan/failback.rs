@@ -16,7 +16,7 @@ use crate::state::{State, VmAction};
 /// The plan that brings back the VMs of a node's list that are still where a drain put them, as many as a plan holds.
 /// `None` if no drain is recorded.
 #[must_use]
-pub fn call_home(state: &State, node: NodeId, terms: Terms) -> Option<DrainPlan> {
+pub fn plan_restore(state: &State, node: NodeId, terms: Terms) -> Option<DrainPlan> {
     let list = state.restore_list(node)?;
     let mut moves = moves_back(state, &list);
     moves.truncate(limits::MAX_PLANNED_MOVES);

@@ -35,7 +35,7 @@ pub use drain::{Round, drain, drain_round};
 pub use drained_volumes::DrainedVolume;
 pub use evacuation::{Evacuated, Evacuation, evacuate, evacuate_with};
 pub use failback::{
-    Return, call_home, forgotten_by_drain, return_home, returns, skipped_by_restore,
+    Return, forgotten_by_drain, plan_restore, return_home, returns, skipped_by_restore,
 };
 pub use failover::{fail_over, fail_over_except, releases};
 pub use ha_reserve::{check_room, check_room_to_drain, check_room_to_start};

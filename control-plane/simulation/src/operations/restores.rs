@@ -1,6 +1,6 @@
 //! A restore brings back the VMs that any drain of one maintenance has moved (CLU-47).
 
-use godwit_control_plane::plan::{call_home, evacuate, forgotten_by_drain};
+use godwit_control_plane::plan::{evacuate, forgotten_by_drain, plan_restore};
 use godwit_control_plane::scheduler::Space;
 use godwit_control_plane::state::Cancellation;
 use godwit_control_plane::workload::Random;
@@ -123,7 +123,7 @@ impl World {
 
     /// Does what the API does for `node restore`.
     fn restore(&mut self) {
-        let plan = call_home(&self.state, HOME, Terms::default()).map(Box::new);
+        let plan = plan_restore(&self.state, HOME, Terms::default()).map(Box::new);
         let uncordon = NodeCommand::Uncordon { node: HOME, plan };
         self.ask(Command::Node(uncordon)).unwrap();
     }

@@ -10,7 +10,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::{Outcome, Round, Timer, with_causes};
 use crate::commands;
-use crate::plan::{Return, call_home, check_room_to_drain, evacuate, returns, survival};
+use crate::plan::{Return, check_room_to_drain, evacuate, plan_restore, returns, survival};
 use crate::scheduler::Rejection;
 
 /// The reason that a node shows between its cordon and its drain.
@@ -68,7 +68,7 @@ impl Round<'_> {
                 self.advance(
                     node,
                     Step::Restoring,
-                    call_home(self.state, node.id, Terms::default()),
+                    plan_restore(self.state, node.id, Terms::default()),
                 )?;
             }
         }

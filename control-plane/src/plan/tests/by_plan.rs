@@ -13,7 +13,7 @@ use proptest::prelude::*;
 use super::{DRAIN, SMALL, lapse, with_busiest};
 use crate::invariants;
 use crate::plan::{Evacuation, Return, Step, drain_round, survival};
-use crate::plan::{call_home, evacuate, fail_over, return_home, returns, skipped_by_restore};
+use crate::plan::{evacuate, fail_over, plan_restore, return_home, returns, skipped_by_restore};
 use crate::scheduler::Space;
 use crate::state::State;
 use crate::state::tests::commands;
@@ -143,7 +143,7 @@ proptest! {
         // This one stops meanwhile, and the drain leaves it alone.
         let gone = *went.keys().next().unwrap();
         workload.report(gone, ObservedState::Stopped).unwrap();
-        let plan = call_home(&workload.state, node, Terms::default()).unwrap();
+        let plan = plan_restore(&workload.state, node, Terms::default()).unwrap();
         prop_assert_eq!(plan.moves.len(), went.len() - 1);
         workload.apply(commands::restore(plan.clone())).unwrap();
         let mut number = 500;
@@ -189,7 +189,7 @@ fn a_cordon_ends_the_way_home_and_a_snapshot_keeps_the_plan() {
     drain_all(&mut workload, node);
     let restored = crate::state::tests::restored(&workload.state);
     assert_eq!(restored.drain_plan(node), workload.state.drain_plan(node));
-    let plan = call_home(&workload.state, node, Terms::default()).unwrap();
+    let plan = plan_restore(&workload.state, node, Terms::default()).unwrap();
     workload.apply(commands::restore(plan)).unwrap();
     assert_eq!(
         workload.state.node(node).unwrap().scheduling,
@@ -204,7 +204,7 @@ fn a_cordon_ends_the_way_home_and_a_snapshot_keeps_the_plan() {
 fn a_restore_does_not_wait_for_a_vm_that_is_shutting_down() {
     let (mut workload, node, _) = begun(4);
     drain_all(&mut workload, node);
-    let mut plan = call_home(&workload.state, node, Terms::default()).unwrap();
+    let mut plan = plan_restore(&workload.state, node, Terms::default()).unwrap();
     plan.parallel = Some(1);
     workload.apply(commands::restore(plan.clone())).unwrap();
     let next = |state: &State| return_home(state, &Space::default(), &plan, |_| true).steps[0];
@@ -264,7 +264,7 @@ fn the_record_of_a_restore_says_why_each_vm_stayed_away() {
         panic!("{went:?}");
     };
     workload.report(*stopped, ObservedState::Stopped).unwrap();
-    let plan = call_home(&workload.state, node, Terms::default()).unwrap();
+    let plan = plan_restore(&workload.state, node, Terms::default()).unwrap();
     workload.apply(commands::restore(plan)).unwrap();
     for (guest, _) in others {
         workload.apply(commands::stop(*guest)).unwrap();
@@ -289,7 +289,7 @@ fn a_list_longer_than_a_plan_takes_two_restores() {
     // One VM stands in for thousands, which would take long to create.
     let moves = std::iter::repeat_n(others[0], limits::MAX_PLANNED_MOVES - 1).chain([last]);
     drain_again(&mut workload, node, moves.collect());
-    let plan = call_home(&workload.state, node, Terms::default()).unwrap();
+    let plan = plan_restore(&workload.state, node, Terms::default()).unwrap();
     assert_eq!(plan.moves.len(), limits::MAX_PLANNED_MOVES);
     assert_eq!(skipped_by_restore(&workload.state, node).1, went.len() - 2);
     workload.apply(commands::restore(plan)).unwrap();
@@ -302,7 +302,7 @@ fn a_list_longer_than_a_plan_takes_two_restores() {
     assert!(skipped_vms(state).total > limits::MAX_PLANNED_MOVES as u64);
     let reason = state.skip_reason(node, state.guest(last.0).unwrap());
     assert_eq!(reason, SkipReason::LimitReached);
-    let next = call_home(state, node, Terms::default()).unwrap().moves;
+    let next = plan_restore(state, node, Terms::default()).unwrap().moves;
     assert_eq!(Vec::from_iter(next.iter().map(|one| one.guest)), [last.0]);
 }
 
@@ -318,7 +318,7 @@ fn a_workers_second_drain_keeps_the_vms_of_its_first() {
     let worker = node.for_worker();
     let went = drain_and_raise(&mut workload, worker);
     drain_again(&mut workload, worker, Vec::new());
-    let plan = call_home(&workload.state, worker, Terms::default()).unwrap();
+    let plan = plan_restore(&workload.state, worker, Terms::default()).unwrap();
     assert!(!went.is_empty());
     assert_eq!(plan.moves.len(), went.len());
 }
@@ -346,12 +346,12 @@ fn an_upgrade_in_place_changes_neither_a_drain_plan_nor_a_restore() {
     });
     begin(&mut workload, node, &planned);
     drain_all(&mut workload, node);
-    let plan = call_home(&workload.state, node, Terms::default()).unwrap();
+    let plan = plan_restore(&workload.state, node, Terms::default()).unwrap();
     workload.apply(commands::restore(plan)).unwrap();
     upgrade(&mut workload, 0xf2, &|state| {
         let all = returns(state, &Space::default(), state.drain_plan(node).unwrap());
         assert!(all.contains(&(guest, Return::Waiting)), "{all:?}");
-        let again = call_home(state, node, Terms::default()).unwrap();
+        let again = plan_restore(state, node, Terms::default()).unwrap();
         assert!(again.moves.iter().any(|one| one.guest == guest));
     });
 }

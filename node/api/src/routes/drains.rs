@@ -6,7 +6,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use godwit_control_plane::controller::needs_space;
 use godwit_control_plane::plan::{
-    Evacuation, call_home, evacuate_with, forgotten_by_drain, skipped_by_restore,
+    Evacuation, evacuate_with, forgotten_by_drain, plan_restore, skipped_by_restore,
 };
 use godwit_control_plane::scheduler::Space;
 use godwit_proto::api::{self, StartDrain, StartRestore};
@@ -249,7 +249,8 @@ pub(in super::super) async fn restore(
     check_terms(&request.terms)?;
     let decide = |state: &Scoped<'_>| {
         let node = find::node(state, &name)?;
-        let Some(plan) = call_home(state, node.id, supported_terms(state, &request.terms)) else {
+        let Some(plan) = plan_restore(state, node.id, supported_terms(state, &request.terms))
+        else {
             let text = format!("no drain is recorded for node {name}");
             let error = CodedError::new(ErrorCode::WrongState, text);
             return Err(

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use godwit_control_plane::plan::call_home;
+use godwit_control_plane::plan::plan_restore;
 use godwit_control_plane::state::State;
 use godwit_proto::cluster::{Command, CordonCause, NodeCommand, Scheduling};
 use godwit_proto::codes::CodedError;
@@ -182,7 +182,7 @@ fn uncordon_command(state: &State, node: NodeId, drained: bool) -> Option<Comman
         Some(CordonCause::Requested) => false,
         None => drained && matches!(found.scheduling, Scheduling::Draining { .. }),
     };
-    let plan = call_home(state, node, Terms::default()).filter(|_| drained);
+    let plan = plan_restore(state, node, Terms::default()).filter(|_| drained);
     let plan = plan.map(Box::new);
     is_from_shutdown.then_some(Command::Node(NodeCommand::Uncordon { node, plan }))
 }
