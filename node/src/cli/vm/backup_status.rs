@@ -2,6 +2,7 @@
 
 use godwit_proto::api::{Guest, Time};
 
+use super::status::state;
 use crate::cli::common::by_name;
 use crate::cli::common::session::Session;
 use crate::cli::common::table::Table;
@@ -14,7 +15,7 @@ pub(super) fn table(guests: &[Guest]) -> String {
     for guest in guests {
         table.row(vec![
             guest.name.clone(),
-            super::state(guest),
+            state(guest),
             last_success(guest),
             problems(guest).join("; "),
         ]);

@@ -5,8 +5,12 @@ use godwit_proto::api::{Guest, GuestState, Intent};
 use godwit_proto::cluster::project_name;
 use godwit_proto::codes::CodedError;
 
+use super::name::Name;
 use super::selection::Selection;
-use super::{LONGEST, Name, grace_of, state, tell_started, watch};
+use super::start::tell_started;
+use super::status::state;
+use super::stop::grace_of;
+use super::watch::{self, LONGEST};
 use crate::cli::common::find::Purpose;
 use crate::cli::common::session::Session;
 use crate::cli::common::waiting::Wait;

@@ -14,9 +14,11 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::settings::Setting;
 use serde_json::Value;
 
+use super::explain::explained;
 use super::from_image::{self, FromImage};
+use super::start::{start, tell_started};
 use super::stop::{grace_label, parse_grace};
-use super::{explained, new_volumes, os, start, tell_started};
+use super::{new_volumes, os};
 use crate::cli::common::args::{parse_slot, parse_switch, split_commas};
 use crate::cli::common::session::Session;
 use crate::cli::common::waiting::Wait;

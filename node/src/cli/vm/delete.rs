@@ -7,7 +7,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use serde_json::Value;
 
 use super::selection::Selection;
-use super::{LONGEST, watch};
+use super::watch::{self, LONGEST};
 use crate::cli::common::confirm::Confirm;
 use crate::cli::common::error::prefixed;
 use crate::cli::common::find::Purpose;

@@ -11,8 +11,9 @@ use godwit_proto::device::DiskBus;
 use godwit_system::size::{Size, bytes};
 use serde_json::{Value, json};
 
+use super::name::Name;
 use super::outcome::Outcome;
-use super::{Name, hardware, new_volumes};
+use super::{hardware, new_volumes};
 use crate::cli::common::confirm::Confirm;
 use crate::cli::common::find::Purpose;
 use crate::cli::common::session::Session;

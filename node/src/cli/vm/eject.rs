@@ -4,7 +4,7 @@ use clap::Args;
 use godwit_proto::api::Disk;
 use godwit_proto::codes::CodedError;
 
-use super::Name;
+use super::name::Name;
 use super::new_volumes::is_made_for;
 use super::outcome::Outcome;
 use crate::cli::common::find::Purpose;

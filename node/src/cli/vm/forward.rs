@@ -13,7 +13,8 @@ use godwit_client::Channel;
 use godwit_proto::api::Guest;
 use godwit_proto::codes::CodedError;
 
-use super::{Name, wait_for_port};
+use super::name::Name;
+use super::wait_for_port;
 use crate::cli::common::console;
 use crate::cli::common::error::usage;
 use crate::cli::common::find::Purpose;

@@ -25,7 +25,7 @@ use self::copy::Copier;
 use self::networks::Mapping;
 use self::plan::Plan;
 use self::source::coded;
-use super::{start, tell_started};
+use super::start::{start, tell_started};
 use crate::cli::common::args::Assignment;
 use crate::cli::common::output::Output;
 use crate::cli::common::session::Session;

@@ -9,7 +9,8 @@ use godwit_proto::device::DiskBus;
 use godwit_system::random;
 
 use super::eject::Eject;
-use super::{Name, disk, new_volumes};
+use super::name::Name;
+use super::{disk, new_volumes};
 use crate::cli::common::current_project::beside;
 use crate::cli::common::find::Purpose;
 use crate::cli::common::session::Session;

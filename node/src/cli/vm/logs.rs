@@ -7,7 +7,7 @@ use clap::Args;
 use godwit_proto::api::{Guest, Intent, SerialLog};
 use godwit_proto::codes::{CodedError, ErrorCode};
 
-use super::Name;
+use super::name::Name;
 use crate::cli::common::find::Purpose;
 use crate::cli::common::session::{LOOK_EVERY, Session, print};
 

@@ -11,9 +11,10 @@ use serde_json::{Value, json};
 
 use godwit_system::size::bytes;
 
+use super::explain::explained as explain;
+use super::name::Name;
 use super::receipt::{progress, receipt};
 use super::selection::Selection;
-use super::{Name, explained as explain};
 use crate::cli::common::find::Purpose;
 use crate::cli::common::session::{Session, print};
 use crate::cli::common::table::Facts;
@@ -99,7 +100,7 @@ fn show_plan(session: &mut Session, guest: &str, target: Option<&str>) -> Result
 }
 
 /// Shows a migration until the handover or its failure, and then its receipt.
-pub(in super::super) fn follow(session: &mut Session, id: &str) -> Result<(), CodedError> {
+pub(super) fn follow(session: &mut Session, id: &str) -> Result<(), CodedError> {
     let details = session.client.migration_progress(id).document();
     let hint = format!(
         "`godwit migration watch {id}` follows it, and `godwit migration cancel {id}` cancels it"

@@ -7,7 +7,7 @@ use godwit_proto::api::{Guest, Migration, Reason, RepairCause};
 use godwit_proto::codes::CodedError;
 use godwit_system::size::bytes;
 
-use super::follow;
+use super::migrate::follow;
 use super::receipt::receipt;
 use crate::cli::common::find::Purpose;
 use crate::cli::common::resource::{Listed, list};

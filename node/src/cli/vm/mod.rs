@@ -6,6 +6,7 @@ mod create;
 mod delete;
 mod disk;
 mod eject;
+mod explain;
 mod forward;
 mod from_image;
 mod hardware;
@@ -14,6 +15,7 @@ mod iso;
 mod logs;
 mod migrate;
 pub(super) mod migration;
+mod name;
 mod new_volumes;
 mod nic;
 mod os;
@@ -28,6 +30,8 @@ mod snapshot;
 mod ssh;
 pub(super) mod ssh_user;
 mod standby;
+mod start;
+mod status;
 mod stop;
 mod tpm;
 mod tuning;
@@ -36,46 +40,40 @@ mod wait_for_port;
 mod watch;
 
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-use godwit_client::{Channel, Document};
-use godwit_proto::api::{
-    Explanation, Guest, GuestState, GuestUsage, Intent, Node, Processor, StartGuest, Written,
-};
+use godwit_client::Channel;
+use godwit_proto::api::{Guest, GuestUsage, Node, Processor};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::firmware::Firmware;
-use serde_json::Value;
 
 use godwit_system::size::bytes;
 
 use self::create::Create;
 use self::delete::Delete;
 use self::eject::Eject;
+use self::explain::explained;
 use self::forward::Forward;
 use self::migrate::{Forecast, Migrate};
+use self::name::Name;
 use self::screen::Screen;
 use self::selection::Selection;
 use self::set::Set;
 use self::ssh::Ssh;
 use self::standby::failover;
+use self::start::{start, tell_started};
+use self::status::{place, port_conflicts, state};
 use self::stop::Stop;
 use crate::cli::common::console;
 use crate::cli::common::find::Purpose;
 use crate::cli::common::resource::{self, Listed};
-use crate::cli::common::session::{LOOK_EVERY, Reach, Session};
-use crate::cli::common::table::{Facts, Table};
-use crate::cli::common::text::{age, confirmed, labels, names, sign, without_kvm};
-use crate::cli::common::waiting::{Wait, tell_on_interrupt};
-use crate::cli::storage::replica_text::{protection, report_pending_protection, summary};
+use crate::cli::common::session::{Reach, Session};
+use crate::cli::common::table::Facts;
+use crate::cli::common::text::{age, labels, names, sign, without_kvm};
+use crate::cli::common::waiting::Wait;
+use crate::cli::storage::replica_text::{protection, summary};
 
-pub(super) use self::migrate::follow;
 pub(super) use self::stop::{grace_of, parse_grace};
-
-/// The time after which a command reports what it waits for.
-const PATIENCE: Duration = Duration::from_secs(2);
-/// How long a guest may take to start or stop, unless the user says otherwise.
-const LONGEST: Duration = Duration::from_secs(120);
 
 /// Create, run, migrate and inspect VMs in the cluster
 #[derive(Args, Debug)]
@@ -160,25 +158,6 @@ enum Command {
     Explain(Name),
 }
 
-/// A guest by name or id.
-#[derive(Args, Clone, Debug)]
-pub(super) struct Name {
-    /// VM name or ID
-    #[arg(value_name = "VM")]
-    pub(super) name: String,
-}
-
-impl Name {
-    /// The name or ID of the VM that is meant, which may have been given as a prefix.
-    pub(super) fn find(&self, session: &Session, purpose: Purpose) -> Result<String, CodedError> {
-        session.find::<Guest>(&self.name, purpose)
-    }
-
-    pub(super) fn lookup(&self, session: &Session, purpose: Purpose) -> Result<Guest, CodedError> {
-        session.lookup(&self.name, purpose)
-    }
-}
-
 impl Vm {
     pub(super) fn execute(&self) -> ExitCode {
         self.reach.run(|session| match &self.command {
@@ -252,20 +231,6 @@ impl Vm {
     }
 }
 
-fn start(
-    session: &Session,
-    guest: &str,
-    node: Option<String>,
-    force: bool,
-    make_room: bool,
-) -> Result<Written<Value>, CodedError> {
-    if make_room {
-        crate::cli::placement::rebalance::make_room(session, guest, node.as_deref())?;
-    }
-    let start = session.client.start_guest(guest, &StartGuest { node });
-    session.written(start.force(force))
-}
-
 fn list(
     session: &mut Session,
     node: Option<&str>,
@@ -329,37 +294,6 @@ fn tell_of_slow_nodes(session: &mut Session) {
     let status = session.fetch(session.client.cluster_status());
     if let Some(nodes) = status.ok().as_ref().and_then(without_kvm) {
         session.say(&format!("without KVM: {nodes}"));
-    }
-}
-
-/// The state of a guest, and its intended state if that differs.
-fn state(guest: &Guest) -> String {
-    use godwit_proto::api::StallReason;
-    let state = match guest.stall.as_ref().map(|stall| stall.reason) {
-        Some(StallReason::NoSpace) => "paused (no disk space)",
-        Some(StallReason::PostCopy) => "stalled (waiting for memory)",
-        None => guest.state.name(),
-    };
-    let state = confirmed(state, guest.unconfirmed_since);
-    let target = guest.moving.as_ref().map(|moving| &moving.target);
-    match guest.intent {
-        Intent::Stopped if guest.node.is_some() => format!("{state}, stop requested"),
-        _ if target.is_some() && target == guest.node.as_ref() => format!("{state}, upgrading"),
-        _ if guest.moving.is_some() => format!("{state}, migrating"),
-        _ => format!("{state}{}", hardware::status(guest)),
-    }
-}
-
-fn place(guest: &Guest) -> String {
-    let node = guest.node.as_ref().map_or("", |node| &node.name);
-    match (&guest.moving, &guest.memory_from) {
-        (Some(moving), _) if moving.target.name == node => node.into(),
-        (Some(moving), _) => format!("{node} -> {}", moving.target.name),
-        (None, Some(from)) if guest.stall.is_some() => {
-            format!("{node}, memory still on {}", from.name)
-        }
-        (None, Some(from)) => format!("{node}, memory still arriving from {}", from.name),
-        (None, None) => node.into(),
     }
 }
 
@@ -483,123 +417,4 @@ fn uses(usage: &GuestUsage) -> String {
         parts.push(format!("dirty rate {}/s", bytes(rate)));
     }
     parts.join(", ")
-}
-
-/// The nodes and their reasons, as a table.
-pub(super) fn explained(explanation: &Explanation) -> String {
-    let mut table = Table::new(&["NODE", "VERDICT", "LOAD", "REASON"]);
-    for node in &explanation.nodes {
-        table.row(vec![
-            node.name.clone(),
-            sign(&node.verdict),
-            node.score.map_or_else(String::new, |score| {
-                format!("{:.1} %", f64::from(score.load_permille) / 10.0)
-            }),
-            node.reasons.join("; "),
-        ]);
-    }
-    let mut text = match &explanation.chosen {
-        Some(node) => format!(
-            "VM {} would be placed on node {}\n",
-            explanation.guest, node.name
-        ),
-        None => format!("VM {} cannot be placed\n", explanation.guest),
-    };
-    text.push_str(&table.to_string());
-    for remedy in &explanation.remedies {
-        text.push_str(&format!("suggestion: {remedy}\n"));
-    }
-    text
-}
-
-/// Waits until a guest runs that is being started, and reports it.
-pub(super) fn tell_started(
-    session: &mut Session,
-    started: &Written<Value>,
-    wait: Wait,
-) -> Result<(), CodedError> {
-    // A guest that fails is started again at once, on another node if one can take it. So a failure counts only if
-    // the next check still finds it.
-    let mut failed = None;
-    let is_settled = |guest: &Guest| match guest.state {
-        GuestState::Starting => false,
-        // A node also reports a VM as paused while it has no lease to run it, which a busy host soon renews.
-        GuestState::Paused => guest.pause_requested || guest.stall.is_some(),
-        GuestState::Failed => failed.replace(guest.observed) == Some(guest.observed),
-        _ => true,
-    };
-    let guest = match wait.is_detached() {
-        true => session.object::<Guest>(started)?,
-        false => wait_for(session, &started.id, wait.limit(LONGEST), None, is_settled)?,
-    };
-    if let Some(failure) = &guest.failure {
-        return Err(failed_to_start(&guest, failure.clone().into()));
-    }
-    session.warn(port_conflicts(&guest).as_slice());
-    let cause = guest.stall.as_ref().map(|stall| stall.message.clone());
-    session.warn(cause.as_slice());
-    report_pending_protection(session, &guest);
-    let (name, node) = (&guest.name, place(&guest));
-    let line = match (guest.state, node.as_str()) {
-        (GuestState::Starting, node) => format!("VM {name} is starting on node {node}"),
-        (GuestState::Stopped, _) => format!("VM {name} has stopped"),
-        (state, node) => format!("VM {name} is {} on node {node}", state.name()),
-    };
-    session.done(&guest, &line)
-}
-
-fn port_conflicts(guest: &Guest) -> Option<String> {
-    let ports = &guest.usage.as_ref()?.port_conflicts;
-    (!ports.is_empty()).then(|| {
-        format!(
-            "a process on node {} already uses port {}; stop it, publish another port, or migrate the VM",
-            place(guest),
-            ports.join(", ")
-        )
-    })
-}
-
-fn failed_to_start(guest: &Guest, mut error: CodedError) -> CodedError {
-    let (name, nodes) = (&guest.name, names(&guest.failed_on, " and "));
-    error.message = format!("VM {name} failed on {nodes}: {}", error.message);
-    let fix = format!("the cluster retries until you run `godwit vm stop {name}`");
-    error.fix.get_or_insert(fix);
-    error
-}
-
-/// Waits until `wanted` accepts the guest. `hint` is shown if that takes a while.
-fn wait_for(
-    session: &Session,
-    id: &str,
-    patience: Duration,
-    hint: Option<&str>,
-    mut wanted: impl FnMut(&Guest) -> bool,
-) -> Result<Document<Guest>, CodedError> {
-    let (began, mut told) = (Instant::now(), false);
-    let how = format!(
-        "`godwit vm show {id}` shows the progress, and `godwit vm stop --force {id}` \
-         forces the VM off"
-    );
-    let _words = tell_on_interrupt(session.output, how);
-    let show = session.client.show::<Guest>(id).document();
-    loop {
-        let guest = session.poll(&show)?;
-        if wanted(&guest) {
-            return Ok(guest);
-        }
-        if !told && began.elapsed() >= PATIENCE && session.output.is_for_people() {
-            told = true;
-            session.say(&format!("VM {} is {}", guest.name, state(&guest)));
-            if let Some(hint) = hint {
-                session.say(hint);
-            }
-        }
-        if began.elapsed() >= patience {
-            let (seconds, name) = (patience.as_secs(), &guest.name);
-            let message = format!("after {seconds} s VM {name} is still {}", state(&guest));
-            let error = CodedError::new(ErrorCode::Busy, message);
-            return Err(error.with_fix("the operation continues; see `godwit vm show`"));
-        }
-        std::thread::sleep(LOOK_EVERY);
-    }
 }

@@ -6,8 +6,9 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use serde_json::json;
 
 use super::create::NetArg;
+use super::hardware;
+use super::name::Name;
 use super::outcome::Outcome;
-use super::{Name, hardware};
 use crate::cli::common::find::Purpose;
 use crate::cli::common::session::Session;
 use crate::cli::common::table::Table;

@@ -5,7 +5,8 @@ use godwit_proto::api::{Guest, PendingStatus, Written};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use serde_json::Value;
 
-use super::{LONGEST, hardware, watch};
+use super::hardware;
+use super::watch::{self, LONGEST};
 use crate::cli::common::session::Session;
 use crate::cli::common::waiting::Wait;
 

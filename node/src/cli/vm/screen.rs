@@ -8,8 +8,8 @@ use clap::Args;
 use godwit_client::Channel;
 use godwit_proto::codes::{CodedError, ErrorCode};
 
-use super::Name;
 use super::forward::carry_all;
+use super::name::Name;
 use crate::cli::common::find::Purpose;
 use crate::cli::common::session::{Reach, Session};
 use crate::foreground::screen;

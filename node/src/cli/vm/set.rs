@@ -8,7 +8,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::settings::{Effect, Kind, Setting, Values};
 use serde_json::Value;
 
-use super::Name;
+use super::name::Name;
 use super::outcome::Outcome;
 use super::resize::{ResizeArgs, find_target};
 use super::stop::{grace_label, parse_grace};

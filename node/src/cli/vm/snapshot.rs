@@ -11,7 +11,9 @@ use godwit_proto::codes::CodedError;
 use godwit_system::size::bytes;
 use serde_json::Value;
 
-use super::{LONGEST, Name, failed_to_start, wait_for};
+use super::name::Name;
+use super::start::failed_to_start;
+use super::watch::{LONGEST, wait_for};
 use crate::cli::common::confirm::{Confirm, MustConfirm};
 use crate::cli::common::current_project::beside;
 use crate::cli::common::find::Purpose;

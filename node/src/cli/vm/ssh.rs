@@ -8,7 +8,8 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::GuestId;
 use godwit_system::shell;
 
-use super::{Name, ssh_user};
+use super::name::Name;
+use super::ssh_user;
 use crate::cli::common::find::Purpose;
 use crate::cli::common::session::{Reach, Session};
 

@@ -2,8 +2,7 @@
 
 use godwit_control_plane::ownership::standby::MIN_INTERVAL;
 use godwit_proto::api::{Failover, Guest, Intent, StandbyUsage};
-
-use super::bytes;
+use godwit_system::size::bytes;
 
 /// The bytes per second of an idle VM's checkpoints, which are mostly device state, as `vm show` reports them.
 const IDLE_CHECKPOINT_RATE: f64 = 500.0;

@@ -11,7 +11,7 @@ use godwit_proto::codes::CodedError;
 use serde_json::Value;
 
 use super::selection::Selection;
-use super::{LONGEST, wait_for};
+use super::watch::{LONGEST, wait_for};
 use crate::cli::common::find::Purpose;
 use crate::cli::common::session::Session;
 use crate::cli::common::waiting::Wait;

@@ -7,8 +7,10 @@ use godwit_proto::api::{Guest, GuestState, Intent};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use serde_json::json;
 
+use super::outcome;
 use super::selection::Selection;
-use super::{LONGEST, outcome, state, watch};
+use super::status::state;
+use super::watch::{self, LONGEST};
 use crate::cli::common::find::Purpose;
 use crate::cli::common::session::Session;
 

@@ -1,4 +1,4 @@
-//! Waits for an object to change, without the delay of polling.
+//! Waits for an object to change.
 
 use std::time::{Duration, Instant};
 
@@ -6,8 +6,51 @@ use godwit_client::{Document, Watch, parse};
 use godwit_proto::api::{Guest, Resource, WatchLine};
 use godwit_proto::codes::{CodedError, ErrorCode};
 
+use super::status::state;
 use crate::cli::common::session::{LOOK_EVERY, Session};
 use crate::cli::common::waiting::tell_on_interrupt;
+
+/// The time after which a command reports what it waits for.
+const PATIENCE: Duration = Duration::from_secs(2);
+/// How long a guest may take to start or stop, unless the user says otherwise.
+pub(super) const LONGEST: Duration = Duration::from_secs(120);
+
+/// Waits until `wanted` accepts the guest. `hint` is shown if that takes a while.
+pub(super) fn wait_for(
+    session: &Session,
+    id: &str,
+    patience: Duration,
+    hint: Option<&str>,
+    mut wanted: impl FnMut(&Guest) -> bool,
+) -> Result<Document<Guest>, CodedError> {
+    let (began, mut told) = (Instant::now(), false);
+    let how = format!(
+        "`godwit vm show {id}` shows the progress, and `godwit vm stop --force {id}` \
+         forces the VM off"
+    );
+    let _words = tell_on_interrupt(session.output, how);
+    let show = session.client.show::<Guest>(id).document();
+    loop {
+        let guest = session.poll(&show)?;
+        if wanted(&guest) {
+            return Ok(guest);
+        }
+        if !told && began.elapsed() >= PATIENCE && session.output.is_for_people() {
+            told = true;
+            session.say(&format!("VM {} is {}", guest.name, state(&guest)));
+            if let Some(hint) = hint {
+                session.say(hint);
+            }
+        }
+        if began.elapsed() >= patience {
+            let (seconds, name) = (patience.as_secs(), &guest.name);
+            let message = format!("after {seconds} s VM {name} is still {}", state(&guest));
+            let error = CodedError::new(ErrorCode::Busy, message);
+            return Err(error.with_fix("the operation continues; see `godwit vm show`"));
+        }
+        std::thread::sleep(LOOK_EVERY);
+    }
+}
 
 /// Waits until `is_done` accepts a VM on which the command has begun an operation.
 pub(super) fn guest(
@@ -30,13 +73,13 @@ pub(super) fn guest(
 }
 
 pub(super) fn timed_out(guest: &Guest, limit: Duration) -> CodedError {
-    let (seconds, state) = (limit.as_secs(), super::state(guest));
+    let (seconds, state) = (limit.as_secs(), state(guest));
     let text = format!("after {seconds} s VM {} is still {state}", guest.name);
     CodedError::new(ErrorCode::TimedOut, text)
 }
 
 /// Reads an object at each change, until `is_done` accepts it or `limit` has passed. Returns the last reading, which is `None`
-/// if the object does not exist.
+/// if the object does not exist. A watch avoids the delay of polling.
 pub(super) fn until<T: Resource>(
     session: &Session,
     name: &str,
