@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::Subcommand;
 use godwit_client::{Document, Subject};
 use godwit_proto::api::{
-    Node, OperationStatus, Pool, PoolKind, RecoverVolume, Replication, Volume,
+    Node, OperationRecord, OperationStatus, Pool, PoolKind, RecoverVolume, Replication, Volume,
 };
 use godwit_proto::cluster::{self, FeatureLevel};
 use godwit_proto::codes::{CodedError, ErrorCode};
@@ -192,7 +192,7 @@ fn move_to(session: &Session, volume: &Volume, pool: &Pool, wait: Wait) -> Resul
         volume.pool.name
     );
     let subject = Subject::VolumeMove(volume, &pool.id);
-    let (status, moved) = follow(session, subject, volume, wait, &how, |found| {
+    let (record, moved) = follow(session, subject, volume, wait, &how, |found| {
         let mut failed = found.replicas.iter().filter(|one| one.message.is_some());
         let failed = failed.find(|one| one.primary || one.pool.id == pool.id);
         failed.map(describe)
@@ -200,7 +200,7 @@ fn move_to(session: &Session, volume: &Volume, pool: &Pool, wait: Wait) -> Resul
     if wait.is_detached() {
         return session.done(&moved, &format!("moving volume {name} to pool {target}"));
     }
-    if status == OperationStatus::Canceled {
+    if record.state == OperationStatus::Canceled {
         let text = format!("another request canceled the move of volume {name} to pool {target}");
         return Err(CodedError::new(ErrorCode::Cancelled, text));
     }
@@ -216,7 +216,7 @@ fn scrub(session: &Session, name: &str, wait: Wait) -> Result<(), CodedError> {
         "`godwit volume show {name}` shows the result, and `godwit operation cancel {operation}` cancels it"
     );
     let subject = Subject::Scrub(before);
-    let (status, volume) = follow(session, subject, before, wait, &how, |found| {
+    let (record, volume) = follow(session, subject, before, wait, &how, |found| {
         match found.in_sync_nodes() {
             0 => Some("no replica is available".into()),
             1 if found.replicas.len() > 1 => Some("a scrub needs two replicas in sync".into()),
@@ -224,7 +224,7 @@ fn scrub(session: &Session, name: &str, wait: Wait) -> Result<(), CodedError> {
         }
     })?;
     let finished = volume.replication.as_ref().filter(|found| !found.scrubbing);
-    if status == OperationStatus::Canceled {
+    if record.state == OperationStatus::Canceled {
         let text = format!("the scrub of volume {name} was canceled");
         return Err(CodedError::new(ErrorCode::Cancelled, text).with_fix(
             "run the command again, which starts a new scrub or says what prevents one",
@@ -247,6 +247,10 @@ fn scrub(session: &Session, name: &str, wait: Wait) -> Result<(), CodedError> {
             ),
         };
         return Err(CodedError::new(ErrorCode::Disk, text).with_fix(damage_fix(&volume)));
+    }
+    // The volume no longer shows the findings if someone has begun another scrub, or cleared the damage.
+    if !record.is_running() {
+        record.result()?;
     }
     if let Some(found) = finished.filter(|found| found.scrub_digests_unsaved) {
         let line = format!(
@@ -273,7 +277,7 @@ fn scrub(session: &Session, name: &str, wait: Wait) -> Result<(), CodedError> {
     session.done(&volume, &line)
 }
 
-/// Shows an operation on a volume until it has ended, unless the user has detached. Returns its state and the volume.
+/// Shows an operation on a volume until it has ended, unless the user has detached. Returns its record and the volume.
 /// `blocker` finds what keeps it from making progress.
 fn follow(
     session: &Session,
@@ -282,7 +286,7 @@ fn follow(
     wait: Wait,
     hint: &str,
     blocker: impl Fn(&Replication) -> Option<String>,
-) -> Result<(OperationStatus, Document<Volume>), CodedError> {
+) -> Result<(Document<OperationRecord>, Document<Volume>), CodedError> {
     let (name, mut blocked) = (&volume.name, Duration::ZERO);
     let show = session.client.show::<Volume>(&volume.id).document();
     let limit = match wait.is_detached() {
@@ -313,5 +317,5 @@ fn follow(
     if record.is_running() && !wait.is_detached() {
         outcome(&record, hint)?;
     }
-    Ok((record.state, volume))
+    Ok((record, volume))
 }
