@@ -139,7 +139,9 @@ impl State {
     pub(crate) fn outcome(&self, record: &OperationRecord) -> Outcome {
         let found = match record.kind {
             Type::Migration | Type::VmUpgrade => self.subject(record).map(migration_outcome),
-            Type::Failover | Type::Reboot => self.subject(record).map(start_outcome),
+            Type::Failover | Type::Reboot => {
+                self.subject(record).map(|guest| self.start_outcome(guest))
+            }
             Type::HardwareChange => self
                 .subject(record)
                 .map(|guest| self.hardware_outcome(guest)),
@@ -177,6 +179,21 @@ impl State {
                 .map(|node: &Node| self.restore_outcome(node.id)),
         };
         found.unwrap_or_else(|| Some(canceled("the object of the operation was deleted")))
+    }
+
+    fn start_outcome(&self, guest: &Guest) -> Outcome {
+        // A node also reports a VM as paused while it has no lease to run it. Release 0.2.0 ends the record at any pause.
+        let stays_paused =
+            guest.controls.is_paused || guest.observed.stall.is_some() || !self.has_level_5();
+        Some(match &guest.observed.state {
+            ObservedState::Failed(error) => Err(error.clone()),
+            _ if guest.intent == RunIntent::Stopped => canceled("the VM was stopped"),
+            ObservedState::Paused if !stays_paused => return None,
+            ObservedState::Running | ObservedState::Paused if !guest.controls.is_rebooting => {
+                Ok(())
+            }
+            _ => return None,
+        })
     }
 
     pub(in crate::state) fn hardware_outcome(&self, guest: &Guest) -> Outcome {
@@ -364,15 +381,6 @@ fn migration_outcome(migration: &Migration) -> Outcome {
             (!migration.memory_follows).then(|| Err(error.clone()))
         }
     }
-}
-
-fn start_outcome(guest: &Guest) -> Outcome {
-    Some(match &guest.observed.state {
-        ObservedState::Failed(error) => Err(error.clone()),
-        _ if guest.intent == RunIntent::Stopped => canceled("the VM was stopped"),
-        ObservedState::Running | ObservedState::Paused if !guest.controls.is_rebooting => Ok(()),
-        _ => return None,
-    })
 }
 
 fn job_outcome(job: &Job) -> Outcome {

@@ -88,6 +88,8 @@ fn a_failover_waits_for_no_operation_and_ends_when_the_vm_runs() {
     assert_eq!(waits_for(&cluster, Type::Reboot), ["node n1 is down"]);
     cluster.fail_over(2).unwrap();
     assert_eq!(outcome(&cluster, Type::Failover), None);
+    cluster.observe(ObservedState::Paused).unwrap();
+    assert_eq!(outcome(&cluster, Type::Failover), None);
     cluster.observe(ObservedState::Running).unwrap();
     assert_eq!(
         [Type::Failover, Type::Reboot].map(|kind| outcome(&cluster, kind)),
