@@ -5,7 +5,10 @@ use std::os::unix::process::ExitStatusExt;
 use std::process::{Command, Stdio};
 use std::sync::atomic::Ordering;
 
-use godwit_proto::cluster::ReplicaChange;
+use godwit_proto::cluster::{
+    self, MoveOutcome, MoveReason, RebalanceCommand, RebalanceMove, ReplicaChange,
+};
+use godwit_proto::id::RebalanceId;
 use godwit_testkit::until;
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -99,6 +102,44 @@ fn ctrl_c_leaves_a_resync_and_a_scrub_running() {
     daemon.ok("operation wait resync-v");
     interrupt(&daemon, "volume scrub v");
     daemon.ok("operation cancel scrub-v");
+}
+
+#[test]
+fn ctrl_c_leaves_a_reboot_a_hardware_change_and_a_rebalance_running() {
+    let daemon = Daemon::start();
+    daemon.fake.raise_level();
+    for name in ["web", "db", "app"] {
+        daemon.ok(&format!("vm create {name} --node a"));
+    }
+    // The fake nodes report no load, so the planner would find nothing to migrate.
+    let moves = vec![RebalanceMove {
+        guest: daemon.fake.state().guest_named("app").unwrap().id,
+        source: node_id(0),
+        target: node_id(1),
+        reason: MoveReason::CpuWait,
+        detail: "busy".into(),
+        expected_gain: 1,
+        wait_before: None,
+        actual_gain: None,
+        outcome: MoveOutcome::Pending,
+    }];
+    let start = cluster::Command::Rebalance(RebalanceCommand::Start {
+        id: RebalanceId::from_bytes([1; 16]),
+        automatic: false,
+        moves,
+    });
+    daemon.fake.apply(start).unwrap();
+    // The fake cluster completes none of these.
+    for (line, kind) in [
+        ("vm reboot web", "reboot"),
+        ("vm nic add db lan", "hardware-change"),
+        ("cluster rebalance --resume", "rebalance"),
+    ] {
+        interrupt(&daemon, line);
+        let list = daemon.json("operation list");
+        let record = items(&list).iter().find(|record| record["kind"] == kind);
+        assert_eq!(record.expect(line)["state"], "running", "{line}");
+    }
 }
 
 #[test]
