@@ -1,10 +1,9 @@
 // Starts and lists jobs: the work on snapshots, clones, templates and backups.
 
-import { mayOperate } from './access.js';
 import { send } from './api.js';
 import { h } from './dom.js';
 import { ago, bytes, span } from './format.js';
-import { cancelPath, operationPath, outcome } from './operation.js';
+import { cancelPath, operationPath, outcome, recordOf } from './operation.js';
 import { db, need, poller, until } from './store.js';
 import { act, bar, button, icon, say, to } from './ui.js';
 
@@ -28,16 +27,20 @@ const NOUNS = {
   snapshot: 'Snapshot', rollback: 'Rollback', clone: 'Clone', template: 'Template', backup: 'Backup', restore: 'Restore',
   verify: 'Verification', 'boot-test': 'Boot test', prune: 'Prune', repair: 'Repair',
 };
+const ICONS = { queued: 'wait', running: 'move', succeeded: 'ok', failed: 'bad', canceled: 'off' };
 const CONSISTENCY = { crash: 'crash-consistent', 'file-system': 'file systems frozen', stopped: 'VM was stopped', memory: 'with memory' };
 
 /** @type {(name: string | undefined) => string} */
 export const consistency = (name) => CONSISTENCY[name] ?? name ?? 'unknown';
 
 /** @type {(job: Job) => boolean} */
-export const isActive = (job) => job.state === 'queued' || job.state === 'running';
+export const isActive = (job) => !recordOf('jobs', job).ended;
 
-/** @type {(job: Job) => boolean} */
-const isCanceled = (job) => job.failure?.name === 'Cancelled';
+/** The state of a job's record, or `queued`. @type {(job: Job) => string} */
+function stateOf(job) {
+  const { state, phase } = recordOf('jobs', job);
+  return phase === 'queued' ? phase : state;
+}
 
 /** The name of the target, or of the VM; for a clone, template or restore, that of what it creates. @type {(job: Job) => string} */
 const subject = (job) => job.name.replace(/^([^/]*\/)?(.*)$/, (_, project, local) => (project ?? '') + local.slice(job.kind.length + 1));
@@ -61,7 +64,7 @@ export async function queue(path, body) {
 async function report(id) {
   const failure = await outcome('jobs', id);
   // The job has its title and its notes.
-  await until(() => need('jobs') && db.jobs.has(id) && !isActive(db.jobs.get(id)));
+  await until(() => need('jobs') && Boolean(db.jobs.get(id)?.result ?? db.jobs.get(id)?.failure));
   const job = db.jobs.get(id);
   if (!failure) say([`${title(job)} succeeded`, ...job.result.notes].join('; '));
   else if (failure.name !== 'Cancelled') say('', { ...failure, message: `${title(job)} failed: ${failure.message}` });
@@ -97,18 +100,19 @@ export function jobList(most) {
     if (!pollers.has(job.id)) pollers.set(job.id, poller(operationPath('jobs', job.id), PROGRESS_MS));
     const { step, done_bytes: done, total_bytes: total } = pollers.get(job.id)().value?.progress ?? {};
     const amount = total ? `${bytes(done)} of ${bytes(total)}` : done && bytes(done);
-    const parts = [`Running on ${job.node?.name}`, job.attempts > 1 && `attempt ${job.attempts}`, step, amount];
+    const parts = [job.node ? `Running on ${job.node.name}` : 'Running', job.attempts > 1 && `attempt ${job.attempts}`, step, amount];
     return [h('small', {}, parts.filter(Boolean).join(', ')), total ? bar(done / total, amount) : null];
   }
 
   /** @type {(job: Job) => Node | Array<Node | Node[] | null>} */
   function status(job) {
-    const when = ago(db.now() - Date.parse(job.since));
-    if (job.state === 'running') return progress(job);
-    if (job.state === 'queued') return h('small', {}, `Queued ${when}`);
-    if (job.result) return [h('small', {}, [`Succeeded ${when}`, summary(job)].filter(Boolean).join(': ')), job.result.notes.map((note) => h('p', {}, note))];
-    if (isCanceled(job)) return h('small', {}, `Canceled ${when}`);
-    const { message, causes = [], fix } = job.failure;
+    const { ended, failure, waits_for: reasons = [] } = recordOf('jobs', job);
+    const state = stateOf(job), when = ago(db.now() - Date.parse(ended ?? job.since));
+    if (!ended) return [state === 'queued' ? h('small', {}, `Queued ${when}`) : progress(job), reasons.map((reason) => h('p', {}, `Waiting: ${reason}`))];
+    // The record may be read before the job's result.
+    if (!failure) return [h('small', {}, [`Succeeded ${when}`, job.result && summary(job)].filter(Boolean).join(': ')), (job.result?.notes ?? []).map((note) => h('p', {}, note))];
+    if (state === 'canceled') return h('small', {}, `Canceled ${when}`);
+    const { message, causes = [], fix } = failure;
     return [h('small', {}, `Failed ${when}`), h('p', { class: 'bad' }, [message, ...causes].join(': ')), fix ? h('p', {}, 'Suggested fix: ', fix) : null];
   }
 
@@ -118,14 +122,14 @@ export function jobList(most) {
     const guest = isCopy ? job.result && [...db.guests.values()].find((one) => one.name === subject(job)) : db.guests.get(job.guest?.id);
     const cancel = () => act('POST', cancelPath('jobs', job.id), null, `${title(job)} canceled`);
     return h('li', { key: job.id },
-      icon(isCanceled(job) ? 'off' : { queued: 'wait', running: 'move', succeeded: 'ok', failed: 'bad' }[job.state]),
+      icon(ICONS[stateOf(job)]),
       h('div', {}, guest ? h('a', { href: isCopy ? to.guest(guest) : to.snapshots(guest) }, title(job)) : title(job), status(job)),
-      isActive(job) && mayOperate(job) ? button('Cancel', cancel, { 'aria-label': `Cancel: ${title(job)}` }) : null);
+      recordOf('jobs', job).cancelable ? button('Cancel', cancel, { 'aria-label': `Cancel: ${title(job)}` }) : null);
   }
 
   return (jobs) => {
-    for (const id of pollers.keys()) if (db.jobs.get(id)?.state !== 'running') pollers.delete(id);
-    const rank = (job) => ({ running: 0, queued: 1 })[job.state] ?? 2;
+    for (const id of pollers.keys()) if (!db.jobs.has(id) || stateOf(db.jobs.get(id)) !== 'running') pollers.delete(id);
+    const rank = (job) => ({ running: 0, queued: 1 })[stateOf(job)] ?? 2;
     const sorted = jobs.toSorted((a, b) => rank(a) - rank(b) || b.revision - a.revision);
     const hidden = sorted.slice(most).filter(isActive).length;
     return [
