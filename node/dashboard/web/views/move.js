@@ -5,7 +5,7 @@ import * as api from '../api.js';
 import { h, s } from '../dom.js';
 import { ago, bytes, percent, rate, span } from '../format.js';
 import { plot, roundUp } from '../plot.js';
-import { cancelPath } from '../operation.js';
+import { cancelPath, recordOf } from '../operation.js';
 import { changed, db } from '../store.js';
 import { act, bar, button, fact, failed, icon, isInPlace } from '../ui.js';
 import { since, why } from './overview.js';
@@ -15,13 +15,14 @@ const PAGE = 4096;
 const LIMIT_MS = 300;
 const limitOf = (move) => move.terms.downtime_limit_ms ?? LIMIT_MS;
 
-/** The current phase, in a sentence. */
-function telling(now, move) {
+/** The current phase, in a sentence. The source's latest sample, `now`, has finer steps than the record's `phase`. */
+function telling(phase, now, move) {
   const { source, target } = move;
+  if (phase === 'resizing') return `The VM is on ${target.name}, and is being resized.`;
   if (isInPlace(move)) return `Moving the VM to a new process on ${source.name}.`;
   if (move.offline) return 'Copying the disks of the stopped VM.';
   if (now?.phase === 'copying-disks') return 'Copying the local disks while the VM keeps running. Memory is copied afterwards.';
-  switch (now?.phase) {
+  switch (phase === 'post-copy' && now?.phase !== 'recovering' ? phase : now?.phase) {
     case undefined: case 'preparing': return `${target.name} is preparing to receive the VM.`;
     case 'copying':
       if (now.throttle_percent) return `The dirty rate is close to the link bandwidth. The vCPUs are throttled by ${percent(now.throttle_percent / 100)} so that the migration can converge.`;
@@ -200,19 +201,23 @@ export default function move([id]) {
       }
       if (one.has_receipt && may('viewer')) fetchReceipt();
       const now = view.lines.at(-1);
-      const took = one.ended && Date.parse(one.ended) - Date.parse(one.created);
+      const record = recordOf('migrations', one);
+      const took = record.ended && Date.parse(record.ended) - Date.parse(record.created);
+      // The record does not say where the VM is: it also fails if the VM has migrated but cannot be resized.
+      const place = record.ended && one.phase;
       const inPlace = isInPlace(one);
-      const headline = inPlace ? `In-place upgrade of ${one.guest.name}` : { completed: `${one.guest.name} migrated to ${one.target.name}`, aborted: `${one.guest.name} stayed on ${one.source.name}` }[one.phase] ?? `Migrating ${one.guest.name} to ${one.target.name}`;
+      const headline = inPlace ? `In-place upgrade of ${one.guest.name}` : { completed: `${one.guest.name} migrated to ${one.target.name}`, aborted: `${one.guest.name} stayed on ${one.source.name}` }[place] ?? `Migrating ${one.guest.name} to ${one.target.name}`;
       const downtime = view.receipt?.blackout?.total_ms;
       return h('div', { class: 'page move' },
         h('p', { class: 'up' }, h('a', { href: '#/moves' }, 'Migrations')),
         h('header', { class: 'title' }, h('div', {}, h('h1', { tabindex: -1 }, headline),
-          h('p', {}, one.phase === 'completed' ? [icon('ok'), ` ${inPlace ? 'Upgraded on' : 'Migrated from'} ${one.source.name} in ${span(took)}${downtime ? ` with ${span(downtime)} of downtime` : ''}, ${ago(since(one.ended))}.`]
-            : one.phase === 'aborted' ? `The migration was aborted after ${span(took)}.` : telling(now, one)),
+          h('p', {}, record.state === 'succeeded' ? [icon('ok'), ` ${inPlace ? 'Upgraded on' : 'Migrated from'} ${one.source.name} in ${span(took)}${downtime ? ` with ${span(downtime)} of downtime` : ''}, ${ago(since(record.ended))}.`]
+            : !record.ended ? telling(record.phase, now, one)
+              : place === 'completed' ? 'The VM has migrated, but was not resized.' : `The migration ${record.state === 'canceled' ? 'was canceled' : 'failed'} after ${span(took)}.`),
           h('p', { class: 'quiet' }, `${why(one)}. `.replace(/^./, (c) => c.toUpperCase()), '')),
-        one.ended || !may('operator') ? null : h('div', { class: 'buttons' }, button('Cancel migration', () => act('POST', cancelPath('migrations', one.id), null, `Canceled the migration of ${one.guest.name}`)))),
+        !record.cancelable ? null : h('div', { class: 'buttons' }, button('Cancel migration', () => act('POST', cancelPath('migrations', one.id), null, `Canceled the migration of ${one.guest.name}`)))),
         inPlace ? null : way(one, now),
-        one.failure ? failed(one.failure) : null,
+        record.failure ? failed(record.failure) : null,
         one.ended || inPlace ? (view.receipt ? receipt(one) : null)
           : now?.phase === 'copying-disks' ? diskCopy(now)
             : [figures(one), course(one, view.lines, (now?.at_ms ?? 0) + (now?.rest_ms ?? 0), db.guests.get(one.guest.id)?.memory_bytes ?? 1)]);
