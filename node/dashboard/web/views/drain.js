@@ -5,6 +5,7 @@ import * as api from '../api.js';
 import { h } from '../dom.js';
 import { bytes, count, percent, span } from '../format.js';
 import { aboard, berths } from '../memory-strip.js';
+import { cancelPath, recordOf } from '../operation.js';
 import { changed, db } from '../store.js';
 import { act, bar, button, failed, icon, link, sentence, to } from '../ui.js';
 import { since } from './overview.js';
@@ -144,11 +145,15 @@ export default function drain([name]) {
     render() {
       const one = node();
       if (!one) return h('div', { class: 'empty' }, h('h1', { tabindex: -1 }, `Node ${name} not found`));
-      const running = one.scheduling.draining && db.operations.get(one.scheduling.draining.operation);
       const last = [...db.operations.values()].filter((op) => op.node.id === one.id).sort((a, b) => (a.created < b.created ? 1 : -1))[0];
-      const operation = running ?? (last?.state === 'done' && one.scheduling.cordoned ? last : null);
+      const { cordoned, draining } = one.scheduling;
+      const current = db.operations.get(draining?.operation) ?? last;
+      const record = current && recordOf('operations', current);
+      const running = record?.state === 'running', isPaused = record?.phase === 'paused';
+      const isDrained = record?.state === 'succeeded' && Boolean(cordoned || draining);
+      const operation = running || isDrained ? current : null;
       const moves = operation ? [...db.migrations.values()].filter((move) => move.reason.drain?.operation === operation.id && move.source.id === one.id).sort((a, b) => (a.created < b.created ? -1 : 1)) : [];
-      if (!operation || (operation.state !== 'done' && !view.kept)) ask();
+      if (!operation || (running && !view.kept)) ask();
       // While it runs the rows stay those of the plan that was read.
       if (running && !view.kept && view.plan) view.kept = view.plan;
       const plan = (operation && view.kept) || view.plan || { steps: [], blocked: [] };
@@ -160,9 +165,9 @@ export default function drain([name]) {
       const rest = running ? remaining(plan.steps, moves, db.settings.migrations_per_node) : 0;
       const longest = Math.max(0, ...plan.steps.map((step) => step.forecast?.blackout_ms ?? 0));
 
-      const title = operation?.state === 'done' ? `${one.name} is drained` : running ? `Draining ${one.name}` : here ? `Drain ${one.name}?` : `${one.name} has no VMs`;
-      const text = operation?.state === 'done' ? `${count(done, 'VM')} migrated in ${span(Date.parse(operation.ended) - Date.parse(operation.created))}. The node stays cordoned until you migrate the VMs back or uncordon it.`
-        : running ? `${done} of ${count(done + here, 'VM')} migrated${operation.state === 'paused' ? '. Paused: running migrations will finish, but no new ones will start' : rest ? `, about ${span(rest)} left` : ''}.`
+      const title = isDrained ? `${one.name} is drained` : running ? `Draining ${one.name}` : here ? `Drain ${one.name}?` : `${one.name} has no VMs`;
+      const text = isDrained ? `${count(done, 'VM')} migrated in ${span(Date.parse(record.ended) - Date.parse(record.created))}. The node stays cordoned until you migrate the VMs back or uncordon it.`
+        : running ? `${done} of ${count(done + here, 'VM')} migrated${isPaused ? '. Paused: running migrations will finish, but no new ones will start' : rest ? `, about ${span(rest)} left` : ''}.`
           : !here ? 'There is nothing to migrate.'
             : !view.plan ? 'Planning the drain…'
               : `${count(plan.steps.length, 'VM')} will migrate to other nodes${plan.total_ms ? ` in about ${span(plan.total_ms)}` : ''}. No VM will be stopped.${longest ? ` The longest downtime will be about ${span(longest)}.` : ''}`;
@@ -171,19 +176,19 @@ export default function drain([name]) {
         h('p', { class: 'up' }, h('a', { href: '#/' }, 'Nodes'), ' / ', link('node', one)),
         h('header', { class: 'title' }, h('div', {}, h('h1', { tabindex: -1 }, title), h('p', {}, text)),
           may('operator') && h('div', { class: 'buttons' }, running ? [
-            operation.state === 'paused' ? button('Resume', () => act('POST', `${path2}/resume`), { class: 'primary' }) : button('Pause', () => act('POST', `${path2}/pause`)),
-            button('Abort', () => act('POST', `${path}/uncordon`, null, `Aborted the drain and uncordoned ${one.name}`), { title: 'VMs that have already migrated stay on their new nodes' }),
-          ] : operation?.state === 'done' || !here ? (one.scheduling.cordoned ? [
-            button('Uncordon', () => act('POST', `${path}/uncordon`, null, `Uncordoned ${one.name}`), { title: 'VMs that have already migrated stay on their new nodes' }),
-            operation ? button('Migrate VMs back', () => act('POST', `${path}/restore`, {}, `Migrating VMs back to ${one.name}`), { class: 'primary' }) : null,
-          ] : null)
-            : button(`Drain ${one.name}`, apply, { class: 'primary', disabled: !view.plan }))),
+            isPaused ? button('Resume', () => act('POST', `${path2}/resume`), { class: 'primary' }) : button('Pause', () => act('POST', `${path2}/pause`)),
+            record.cancelable && button('Abort', () => act('POST', cancelPath('operations', operation.id), null, `Aborted the drain; ${one.name} stays cordoned`), { title: 'VMs that have already migrated stay on their new nodes' }),
+          ] : [
+            cordoned ? button('Uncordon', () => act('POST', `${path}/uncordon`, null, `Uncordoned ${one.name}`), { title: 'VMs that have already migrated stay on their new nodes' }) : null,
+            isDrained && cordoned ? button('Migrate VMs back', () => act('POST', `${path}/restore`, {}, `Migrating VMs back to ${one.name}`), { class: 'primary' }) : null,
+            !isDrained && here ? button(`Drain ${one.name}`, apply, { class: 'primary', disabled: !view.plan }) : null,
+          ])),
         view.failure ? failed(view.failure) : null,
         running ? bar(done / Math.max(1, done + here), `${done} of ${done + here} VMs migrated`, 'big') : null,
-        operation?.state === 'done' ? null : survival(plan, one),
+        isDrained ? null : survival(plan, one),
         held(blockers),
         (running ? (operation.volume_blockers ?? []).map((one) => one.failure.message) : plan.warnings ?? []).map((text) => h('p', { class: 'warn' }, text)),
-        h('div', { class: 'columns even' }, steps(plan, one, moves), plan.steps.length && !operation?.ended ? afterwards(one, plan) : null));
+        h('div', { class: 'columns even' }, steps(plan, one, moves), plan.steps.length && !isDrained ? afterwards(one, plan) : null));
     },
   };
 }
