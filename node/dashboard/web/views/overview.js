@@ -6,6 +6,7 @@ import { ago, bytes, count, list, percent, span } from '../format.js';
 import { aboard, berths } from '../memory-strip.js';
 import { health, loss } from '../health.js';
 import { nextSteps } from '../next-step.js';
+import { recordOf, unfinished } from '../operation.js';
 import { quotas } from '../projects.js';
 import { rebalancing } from '../rebalance.js';
 import { roll } from '../roll.js';
@@ -13,7 +14,7 @@ import { db, disconnectedSince } from '../store.js';
 import { entryText, fold } from '../event-log.js';
 import { assessment, bar, byName, datedState, fact, icon, isInPlace, lastConfirmed, lastKnown, link, nodeState, pageButton, sentence, state, stateOf, table, to } from '../ui.js';
 
-export const moving = () => [...db.migrations.values()].filter((one) => !one.ended).sort((a, b) => (a.created < b.created ? -1 : 1));
+export const moving = () => unfinished('migrations').sort((a, b) => (a.created < b.created ? -1 : 1));
 export const since = (time) => db.now() - Date.parse(time);
 
 /** What is wrong leads to where it can be looked at. */
@@ -82,13 +83,13 @@ export function drainShare(drain) {
 function drainRow(drain) {
   const { gone, left, share } = drainShare(drain);
   return h('li', { key: drain.id }, icon(drain.blockers.length ? 'warn' : 'move'), h('div', {},
-    h('a', { href: `${to.node(drain.node)}/drain` }, `Drain of ${drain.node.name}`), drain.state === 'paused' ? ', paused' : '',
+    h('a', { href: `${to.node(drain.node)}/drain` }, `Drain of ${drain.node.name}`), recordOf('operations', drain).phase === 'paused' ? ', paused' : '',
     bar(share, `${gone} of ${gone + left} VMs migrated`),
     h('small', {}, `${gone} of ${count(gone + left, 'VM')} migrated`, drain.blockers.length ? `; blocked by ${list(drain.blockers.map((one) => one.guest.name))}` : '')));
 }
 
 function happening() {
-  const drains = [...db.operations.values()].filter((one) => !one.ended);
+  const drains = unfinished('operations');
   const moves = moving();
   const starting = [...db.guests.values()].filter((guest) => guest.state === 'starting');
   const rows = [
