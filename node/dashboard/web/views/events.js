@@ -4,7 +4,7 @@ import { may } from '../access.js';
 import { h } from '../dom.js';
 import { ago, count, dayOf, span, timeOfDay } from '../format.js';
 import { entryText, fold } from '../event-log.js';
-import { cancelPath } from '../operation.js';
+import { cancelPath, recordOf, unfinished } from '../operation.js';
 import { changed, db } from '../store.js';
 import { act, bar, button, icon, isInPlace, to } from '../ui.js';
 import { drainShare, moving, since, why } from './overview.js';
@@ -28,17 +28,17 @@ function where(object) {
 }
 
 function tasks() {
-  const drains = [...db.operations.values()].filter((one) => !one.ended);
+  const drains = unfinished('operations');
   const moves = moving();
   if (!drains.length && !moves.length) return h('p', { class: 'empty' }, 'No migrations or drains in progress.');
   return h('ul', { class: 'tasks' },
     drains.map((drain) => {
       const { gone, left, share } = drainShare(drain);
       return h('li', { key: drain.id }, icon('move'), h('div', {}, h('a', { href: `${to.node(drain.node)}/drain` }, `Drain of ${drain.node.name}`), h('small', {}, `${gone} of ${count(gone + left, 'VM')} migrated, started ${ago(since(drain.created))}`)),
-        bar(share, `${gone} of ${gone + left} VMs migrated`), may('operator') && button('Abort', () => act('POST', `/v1/nodes/${drain.node.name}/uncordon`, null, `Aborted the drain and uncordoned ${drain.node.name}`), { 'aria-label': `Abort the drain of ${drain.node.name}` }));
+        bar(share, `${gone} of ${gone + left} VMs migrated`), recordOf('operations', drain).cancelable && button('Abort', () => act('POST', cancelPath('operations', drain.id), null, `Aborted the drain; ${drain.node.name} stays cordoned`), { 'aria-label': `Abort the drain of ${drain.node.name}` }));
     }),
     moves.map((move) => h('li', { key: move.id }, icon('move'), h('div', {}, h('a', { href: to.move(move) }, `${move.guest.name} ${isInPlace(move) ? 'on' : 'to'} ${move.target.name}`), h('small', {}, `${why(move)}, ${span(since(move.created))} elapsed`)),
-      h('span', {}), may('operator') && button('Cancel', () => act('POST', cancelPath('migrations', move.id), null, `Canceled the migration of ${move.guest.name}`), { 'aria-label': `Cancel the migration of ${move.guest.name}` }))));
+      h('span', {}), recordOf('migrations', move).cancelable && button('Cancel', () => act('POST', cancelPath('migrations', move.id), null, `Canceled the migration of ${move.guest.name}`), { 'aria-label': `Cancel the migration of ${move.guest.name}` }))));
 }
 
 export default function events() {
