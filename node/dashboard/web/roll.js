@@ -1,8 +1,10 @@
 // A rolling maintenance. Each node that it has yet to complete has a label `DRIVER.STEP` (control-plane/src/state/roll/label.rs).
+// Its record has no steps per node, and a roll that the CLI carries out has no record (OPS-02).
 
 import { h } from './dom.js';
+import { records } from './operation.js';
 import { db } from './store.js';
-import { icon, link } from './ui.js';
+import { icon, link, sentence } from './ui.js';
 
 const LABEL = 'godwit.roll';
 const STEPS = new Map([['pending', null], ['returning', 'waiting for the node and its replicas'], ['restoring', 'migrating VMs back']]);
@@ -17,9 +19,13 @@ function describe(node) {
 
 export function roll() {
   const nodes = [...db.nodes.values()].filter((node) => LABEL in node.labels).sort((a, b) => a.name.localeCompare(b.name, 'en', { numeric: true }));
+  if (!nodes.length) return null;
+  const record = [...records()?.values() ?? []].find((one) => one.kind === 'roll' && !one.ended);
+  const hasStopped = record?.phase === 'stopped';
   const waiting = nodes.filter((node) => !describe(node));
-  return nodes.length ? h('section', { key: 'roll', class: 'note roll', 'aria-labelledby': 'roll' }, icon('move'), h('div', {},
-    h('h2', { id: 'roll' }, 'Rolling maintenance'),
+  return h('section', { key: 'roll', class: 'note roll', 'aria-labelledby': 'roll' }, icon(hasStopped ? 'warn' : 'move'), h('div', {},
+    h('h2', { id: 'roll' }, hasStopped ? 'Rolling maintenance has stopped' : 'Rolling maintenance'),
+    (record?.waits_for ?? []).map((reason) => h('p', {}, sentence(reason))),
     nodes.filter(describe).map((node) => h('p', {}, link('node', node), `: ${describe(node)}`)),
-    waiting.length ? h('p', {}, 'Waiting: ', waiting.map((node, n) => [n ? ', ' : '', link('node', node)])) : null)) : null;
+    waiting.length ? h('p', {}, 'Waiting: ', waiting.map((node, n) => [n ? ', ' : '', link('node', node)])) : null));
 }
