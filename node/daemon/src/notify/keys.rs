@@ -15,7 +15,7 @@ use godwit_system::random;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use tokio::sync::watch;
 use tokio::task::block_in_place;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::Notifier;
 use crate::threads::locked;
@@ -23,6 +23,9 @@ use crate::threads::locked;
 const RETRY_INTERVAL: Duration = Duration::from_secs(3);
 /// How long a node waits to learn of a receiver that its peer already knows.
 const LEARN_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a test message waits for the key of its receiver, and its pause between two requests for it.
+const KEY_TIMEOUT: Duration = Duration::from_secs(10);
+const KEY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Returns the sealed settings and their new key.
 pub(super) fn seal(settings: &CreateReceiver) -> Result<(SealedEndpoint, String), CodedError> {
@@ -70,6 +73,17 @@ impl Notifier {
             tracing::warn!(%error, "cannot store the key of a receiver");
         }
         Ok(key)
+    }
+
+    /// Only one node has the key of a new receiver, and one late response from it does not mean that the key is lost.
+    pub(super) async fn await_key(&self, receiver: &Receiver) -> Result<(), &'static str> {
+        let deadline = Instant::now() + KEY_TIMEOUT;
+        loop {
+            match self.key(receiver).await {
+                Err(_) if Instant::now() < deadline => sleep(KEY_INTERVAL).await,
+                result => return result.map(drop),
+            }
+        }
     }
 
     /// A key stays in memory, because it is needed to report that the disk with its file has failed.

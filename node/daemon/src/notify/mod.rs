@@ -44,6 +44,7 @@ use own_alerts::OwnAlerts;
 const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Less than the API's limit for a request, which a test must meet.
 const SEND_TIMEOUT: Duration = Duration::from_secs(25);
+const NO_RESPONSE: &str = "the server did not respond in time";
 /// A server that responds byte by byte can hold a thread beyond the timeout.
 const MAX_THREADS_PER_RECEIVER: usize = 4;
 
@@ -119,7 +120,7 @@ impl Notifier {
         }
         match timeout(SEND_TIMEOUT, result).await {
             Ok(Ok(result)) => result,
-            _ => Err("the server did not respond in time".into()),
+            _ => Err(NO_RESPONSE.into()),
         }
     }
 
@@ -170,7 +171,12 @@ impl Notifications for ApiBackend {
         Box::pin(async move {
             let (notifier, batch) = (&self.0.notifier, Batch::default());
             let message = notifier.compose(&batch);
-            let sent = notifier.send(&receiver, message.clone()).await;
+            let send = async {
+                notifier.await_key(&receiver).await.map_err(String::from)?;
+                notifier.send(&receiver, message.clone()).await
+            };
+            let sent = timeout(SEND_TIMEOUT, send).await;
+            let sent = sent.unwrap_or_else(|_| Err(NO_RESPONSE.into()));
             let sent = sent.and_then(|accepted| accepted.rejected.map_or(Ok(message), Err));
             // No retry is pending after a rejected recipient, so only the next delivery would clear that error.
             if sent.is_ok() && receiver.error.is_some() && receiver.owed.is_empty() {

@@ -73,9 +73,10 @@ fn a_new_leader_reports_the_old_one_and_the_last_node_reports_the_quorum() {
 
     let mut cluster = Cluster::with_short_leases(3);
     cluster.run(0, &format!("notify add hook --webhook {url}"));
-    cluster.until("all nodes have the receiver's secret", |cluster| {
-        (0..3).all(|node| cluster.ask(node, "notify test").code == Some(0))
-    });
+    // Afterward, each node has the receiver's key.
+    for node in 0..3 {
+        cluster.run(node, "notify test");
+    }
     let leader = cluster.leader(0);
     // The node with the lower ID reports sooner.
     let id = |node: &usize| cluster.node(0, *node)["id"].to_string();
