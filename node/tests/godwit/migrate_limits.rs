@@ -2,7 +2,6 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 use std::{fs, thread};
 
 use godwit_proto::codes::ErrorCode;
@@ -148,13 +147,10 @@ impl Group {
 
 impl Drop for Group {
     fn drop(&mut self) {
-        // The kernel lets go of those that were killed in it a moment later.
-        for _ in 0..200 {
-            if fs::remove_dir(&self.0).is_ok() {
-                return;
-            }
-            thread::sleep(Duration::from_millis(10));
-        }
+        // The kernel releases killed processes a moment later. A second panic would abort all tests.
+        until("the control group is removed", || {
+            fs::remove_dir(&self.0).is_ok() || thread::panicking()
+        });
     }
 }
 

@@ -3,7 +3,6 @@
 use std::io::{ErrorKind, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
-use std::time::Duration;
 
 use godwit_guest::guest_process::client::{Client, ClientError};
 use godwit_guest::guest_process::spawn::{GuestProcess, SpawnError};
@@ -13,9 +12,10 @@ use godwit_proto::guest::{GuestSpec, SerialSpec};
 use godwit_proto::process::{ConsoleKind, ExitReason, GuestState, Overrides, Request, VERSIONS};
 use godwit_proto::version::VersionRange;
 use godwit_testkit::until;
+use rustix::process::Signal;
 
 use crate::moving::assert_refused;
-use crate::support::{GODWIT, PATIENCE, assert_contains, cli, field, godwit, names};
+use crate::support::{GODWIT, PATIENCE, Running, assert_contains, field, godwit, names};
 
 fn spec() -> GuestSpec {
     GuestSpec {
@@ -267,14 +267,10 @@ fn a_client_that_is_killed_leaves_the_guest_alone() {
     client.create(&spec()).unwrap();
     client.start().unwrap();
     let socket = process.socket().to_str().unwrap();
-    let mut other = cli(&format!("vmm-ctl --socket {socket} console"))
-        .stdout(std::process::Stdio::null())
-        .stdin(std::process::Stdio::piped())
-        .spawn()
-        .unwrap();
-    std::thread::sleep(Duration::from_millis(200));
-    other.kill().unwrap();
-    other.wait().unwrap();
+    let mut other = Running::start(dir.path(), &format!("vmm-ctl --socket {socket} console"));
+    other.line("heartbeat");
+    other.signal(Signal::KILL);
+    assert_eq!(other.end().code, None);
     assert_eq!(client.stats().unwrap().state, GuestState::Running);
     client.stop().unwrap();
 }

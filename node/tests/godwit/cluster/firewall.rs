@@ -92,7 +92,8 @@ fn isolation_and_security_groups_follow_a_vm_through_a_migration_and_a_failover(
         }
         let text = output(cluster);
         let ended = text.matches("no-arp-reply").count() + text.matches("net-bench size=").count();
-        if ended > attempts && cluster.ask(0, "vm reset red/client").code == Some(0) {
+        if ended > attempts {
+            cluster.run(0, "vm reset red/client");
             attempts = ended;
         }
         None

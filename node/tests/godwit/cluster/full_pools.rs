@@ -90,7 +90,7 @@ fn a_migration_needs_space_for_the_allocated_bytes_of_its_disks() {
         cluster.create_with(name, "heartbeat=200", &format!("--disk {name}"));
     }
 
-    // A node that responds late is left out of a plan's measurements.
+    // Plans and dry runs change nothing. They are polled, because they omit the free space of a node that responds late.
     cluster.until("the plan leaves the large disk behind", |cluster| {
         let plan = cluster.run(1, "node drain a --plan");
         let (blocked, moved) = (&plan["blocked"][0]["guest"], &plan["steps"][0]["guest"]);

@@ -5,9 +5,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use std::{fs, thread};
 
+use godwit_testkit::until;
 use serde_json::Value;
 
-use super::{Daemon, Ran, fake};
+use super::{Daemon, Ran};
 use crate::private::mode;
 use crate::reach::{in_own_namespaces, shell};
 use crate::support::{assert_contains, names, string};
@@ -51,9 +52,10 @@ fn a_node_and_the_other_members_are_looked_at_through_its_daemon() {
         assert_eq!(about(&findings, subject)["state"], "ok", "{findings:#?}");
     }
     daemon.fake.lose(1);
-    // Until then the daemon repeats what the nodes have answered.
-    thread::sleep(fake::options().usage_period);
-    let findings = examine(&daemon, "");
+    // For a while, the daemon repeats the nodes' last responses.
+    let findings = until("the daemon has asked the nodes again", || {
+        Some(examine(&daemon, "")).filter(|findings| about(findings, "members")["state"] != "ok")
+    });
     let silent = about(&findings, "members");
     assert_eq!(silent["state"], "problem");
     assert_eq!(silent["code"], 69);

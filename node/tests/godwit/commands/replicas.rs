@@ -63,9 +63,10 @@ fn commands_show_the_state_of_replicas_and_reject_impossible_numbers() {
     expect("volume show v", 0, "node b, pool local: in-sync");
     let mut command = daemon.command("volume scrub v");
     let mut scrub = command.stderr(Stdio::null()).spawn().unwrap();
-    until("the scrub is canceled", || {
-        daemon.run("operation cancel scrub-v").code == 0
+    until("the scrub has begun", || {
+        daemon.json("volume show v")["replication"]["scrubbing"] == true
     });
+    daemon.ok("operation cancel scrub-v");
     assert_eq!(until_exit(&mut scrub).code(), Some(43));
     expect("volume scrub v --detach", 0, "scrubbing volume v");
     expect("volume move v --pool shared", 24, "local pool");
