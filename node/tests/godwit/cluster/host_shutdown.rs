@@ -6,7 +6,7 @@ use rustix::process::{Signal, kill_process};
 use serde_json::{Value, json};
 
 use super::{Cluster, NAMES, index_of};
-use crate::support::say_skipped;
+use crate::support::PATIENCE;
 
 /// A command line with which the built-in guest does little. It ignores its power button.
 const IDLE: &str = "heartbeat=1000 tick=100000";
@@ -209,30 +209,38 @@ fn a_vm_with_a_standby_switches_over_when_its_host_shuts_down() {
     let mut cluster = Cluster::of(3);
     cluster.create_with("db", IDLE, "--failover standby --stop-grace 0 --node b");
     let show = |cluster: &Cluster, node| {
-        let vm: Guest = cluster.api(node).show("db").wait().unwrap();
+        let api = cluster.api(node).with_retries(PATIENCE);
+        let vm: Guest = api.show("db").wait().unwrap();
         (vm.node.map(|node| node.name), vm.standby.unwrap())
     };
-    let silences = |events: &str| {
-        events.matches("was silent for").count() + events.matches("lost contact").count()
+    let losses = |events: &str| {
+        events.matches("lost its standby").count() + events.matches("to its standby on").count()
     };
     let (earlier, host, before) = cluster.until("the standby is armed", |cluster| {
-        let earlier = silences(&cluster.events_of("db"));
+        let earlier = losses(&cluster.events_of("db"));
         let (host, standby) = show(cluster, 0);
         (standby.state == StandbyCondition::Armed).then_some((earlier, host, standby))
     });
     let host = index_of(&host.into()).unwrap();
     let result = cluster.shut_down_host(host, "");
+    let survivor = (host + 1) % 3;
     if result["switched_over"] != json!(["db"]) {
         // A standby's timeout of 200 ms is not configurable, and an overloaded machine can exceed it at any moment.
+        // The VM has then lost its standby or failed over to it, and must still leave its host.
+        cluster.until_running_on(survivor, "db", |node| node != host);
         cluster.start(host);
         cluster.until_quorum(0);
         let events = cluster.events_of("db");
-        assert!(silences(&events) > earlier, "{result} {events}");
-        say_skipped("the machine was so busy that the VM lost its standby before the shutdown");
+        assert!(losses(&events) > earlier, "{result} {events}");
+        // This is the reason for a loss if a switchover began and failed.
+        assert!(
+            !events.contains("the VM's host is shutting down"),
+            "{events}"
+        );
         return;
     }
     let after = cluster.until("the VM has resumed", |cluster| {
-        let (_, after) = show(cluster, (host + 1) % 3);
+        let (_, after) = show(cluster, survivor);
         (after.takeovers + after.failed_takeovers > before.takeovers).then_some(after)
     });
     assert_eq!(after.failed_takeovers, 0);
