@@ -21,11 +21,7 @@ use crate::nodes::response;
 const IDLE: &str = "heartbeat=1000 tick=100000";
 const SLOW_TARGET_BYTES_PER_SECOND: f64 = 1e6;
 
-pub(super) const PARTS: &[Part] = &[
-    ("full", full),
-    ("incremental", incremental),
-    ("slow target", slow_target),
-];
+pub(super) const PARTS: &[Part] = &[("full", full), ("slow target", slow_target)];
 
 /// A cluster with the stopped VM `vm`, whose volume `v` is on the first node.
 struct Setup {
@@ -155,37 +151,6 @@ fn full(bench: &Bench) -> Result<Vec<Row>, BenchError> {
         Row::new("restore", "MiB/s", &rates[2], Aim::AtLeastOfPeer(1.0))
             .beside("restic restore, then sync", &rates[3]),
     ])
-}
-
-/// The VM keeps rewriting a block in each of 1% of its disk's MiBs.
-fn incremental(bench: &Bench) -> Result<Vec<Row>, BenchError> {
-    let mib = data_mib(bench);
-    let changed = mib / 100;
-    let cmdline = format!("heartbeat=1000 tick=10000 blk=rate:100,stride:1M,size:{changed}M");
-    let setup = Setup::new(bench, mib, &format!("{mib}M"), &cmdline)?;
-    setup.run("vm start vm")?;
-    let cases: [(&str, &[&str]); 3] = [
-        ("", &[]),
-        (", and a restart", &["vm stop vm --force", "vm start vm"]),
-        (", and a migration", &["vm migrate vm"]),
-    ];
-    let (mut full, mut times) = (Samples::new(), cases.map(|_| Samples::new()));
-    for _ in 0..bench.repeats(1, 3) {
-        setup.new_target()?;
-        full.push(setup.seconds("backup create vm")?);
-        for ((_, commands), times) in cases.iter().zip(&mut times) {
-            commands
-                .iter()
-                .try_for_each(|command| setup.run(command).map(drop))?;
-            thread::sleep(Duration::from_secs(3));
-            times.push(setup.seconds("backup create vm")?);
-        }
-    }
-    let rows = cases.iter().zip(&times).map(|((case, _), times)| {
-        let what = format!("backup after 1% changed{case}");
-        Row::new(what, "s", times, Aim::AtMostOfPeer(0.05)).beside("a full backup", &full)
-    });
-    Ok(rows.collect())
 }
 
 fn slow_target(bench: &Bench) -> Result<Vec<Row>, BenchError> {

@@ -57,9 +57,6 @@ impl CloudHypervisor {
         if let Some(disk) = &guest.disk {
             command.args(["--disk", &format!("path={},image_type=raw", disk.display())]);
         }
-        if let Some(tap) = &guest.tap {
-            command.args(["--net", &format!("tap={tap}")]);
-        }
         command
     }
 }

@@ -57,8 +57,6 @@ pub struct BenchGuest {
     pub huge_pages: Option<&'static str>,
     /// A raw disk.
     pub disk: Option<PathBuf>,
-    /// A tap.
-    pub tap: Option<String>,
     /// What lies in its memory before it starts.
     pub content: Option<Content>,
 }
@@ -83,7 +81,6 @@ impl BenchGuest {
             memory_mib: 512,
             huge_pages: None,
             disk: None,
-            tap: None,
             content: None,
         }
     }
@@ -113,9 +110,6 @@ impl BenchGuest {
         }
         if let Some(disk) = &self.disk {
             command.arg("--disk").arg(disk);
-        }
-        if let Some(tap) = &self.tap {
-            command.args(["--net", &format!("tap={tap}")]);
         }
         command
     }
@@ -164,11 +158,6 @@ impl BenchGuest {
                 format!("if=none,id=disk,format=raw,cache=writeback,aio={disk_aio},file={disk}");
             command.args(["-drive", &drive, "-object", "iothread,id=io"]);
             command.args(["-device", "virtio-blk-pci,drive=disk,iothread=io"]);
-        }
-        if let Some(tap) = &self.tap {
-            let netdev = format!("tap,id=net,ifname={tap},script=no,downscript=no,vhost=off");
-            command.args(["-netdev", &netdev]);
-            command.args(["-device", "virtio-net-pci,netdev=net,romfile="]);
         }
         command
     }

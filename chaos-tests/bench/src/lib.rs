@@ -128,7 +128,7 @@ pub enum Subject {
     Control,
     /// The default network.
     Images,
-    /// Drains, the dashboard, rebalancing.
+    /// Drains and rebalancing.
     Operate,
     /// Replicated volumes: throughput, migration, snapshots, idle cost.
     Disks,

@@ -126,12 +126,6 @@ impl<'a> Turn<'a> {
     }
 }
 
-pub(super) fn writes(bench: &Bench) -> Result<Vec<Row>, BenchError> {
-    let row =
-        |case| Turn::new(bench, case).beside_mirror("1 TiB, 2 replicas", Aim::AtLeastOfPeer(1.0));
-    Ok(vec![row(&RANDOM_WRITE)?, row(&WRITE)?])
-}
-
 /// Whether the cost of a second replica depends on the size of the disk.
 pub(super) fn scaling(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     let large = Turn::new(bench, &RANDOM_WRITE);

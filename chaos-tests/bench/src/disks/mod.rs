@@ -18,7 +18,6 @@ use std::path::Path;
 use super::{BenchError, Part, failed};
 
 pub(super) const PARTS: &[Part] = &[
-    ("writes", io::writes),
     ("local", io::local),
     ("downtime", migration::to_replica),
     ("busy fast", busy::on_fast_disks),

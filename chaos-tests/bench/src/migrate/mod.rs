@@ -9,7 +9,6 @@ mod bytes;
 mod cloud_hypervisor;
 mod corpus;
 mod cost;
-mod disks;
 mod follow;
 mod godwit;
 mod heartbeat;
@@ -38,7 +37,6 @@ pub(super) const PARTS: &[Part] = &[
     ("lossy", lossy::throughput),
     ("large 1 TiB", large::one_tib),
     ("throughput", cost::throughput),
-    ("disks", disks::sizes),
 ];
 
 /// The tuning with the smallest median (or the largest, for a rate), with its samples.

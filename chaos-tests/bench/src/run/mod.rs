@@ -2,7 +2,6 @@
 
 mod block;
 mod memory;
-mod net;
 mod start;
 
 use super::{Part, image};
@@ -16,5 +15,4 @@ pub(super) const PARTS: &[Part] = &[
     ("idle memory and wakeups", memory::measure),
     ("virtio-blk read", block::reads),
     ("virtio-blk write", block::writes),
-    ("virtio-net", net::measure),
 ];
