@@ -1,5 +1,6 @@
 //! Checks of the values in commands.
 
+use godwit_proto::api;
 use godwit_proto::cluster::{
     Capacity, CpuFeatures, FeatureLevel, GuestTemplate, Labels, Released, Settings, limits,
     project_name,
@@ -9,6 +10,7 @@ use godwit_proto::firmware::Firmware;
 use godwit_proto::guest::{HugePages, Kernel};
 use godwit_proto::hardware::HardwareOptions;
 use godwit_proto::id::PAGE_BYTES;
+use godwit_proto::settings::{CLUSTER, Kind, Setting, Values};
 
 use super::refusal::Refusal;
 
@@ -311,19 +313,18 @@ pub(super) fn has_tpm_state(template: &GuestTemplate) -> bool {
 
 pub(super) fn settings(settings: &Settings) -> Result<(), Refusal> {
     name("cluster name", &settings.meta.name)?;
-    let overcommit = settings.overcommit;
-    if !(100..=100_000).contains(&overcommit.cpu_permille) {
-        return Err(Refusal::invalid("CPU overcommit", "must be 0.1 to 100"));
-    }
-    if !(100..=10_000).contains(&overcommit.memory_permille) {
-        return Err(Refusal::invalid("memory overcommit", "must be 0.1 to 10"));
-    }
-    let limits = [
-        settings.migrations_per_node,
-        settings.migrations_per_cluster,
-    ];
-    if limits.iter().any(|limit| !(1..=10_000).contains(limit)) {
-        return Err(Refusal::invalid("migration limits", "must be 1 to 10000"));
+    let values = Values::of(&api::Settings::new(settings, None));
+    for Setting {
+        name, title, kind, ..
+    } in CLUSTER
+    {
+        let is_allowed = values.get(name).is_some_and(|value| kind.allows(value));
+        if matches!(kind, Kind::Number { .. }) && !is_allowed {
+            return Err(Refusal::invalid(
+                *title,
+                format!("must be {}", kind.expected()),
+            ));
+        }
     }
     // Every user can read the settings, so the URL must not have credentials.
     let mirror = &settings.image_mirror;
@@ -337,65 +338,7 @@ pub(super) fn settings(settings: &Settings) -> Result<(), Refusal> {
             "must be an https:// or http:// URL without credentials or a query, or empty",
         ));
     }
-    const YEAR_S: u32 = 365 * 86_400;
-    let replication = settings.replication;
-    if replication.resync_rate != 0 && !(64 << 10..=1 << 40).contains(&replication.resync_rate) {
-        return Err(Refusal::invalid(
-            "resync rate",
-            "must be 64 KiB/s to 1 TiB/s, or 0 for no limit",
-        ));
-    }
-    if replication.replace_after_s > YEAR_S {
-        return Err(Refusal::invalid(
-            "replica replacement delay",
-            "must be at most 365 days, or 0 for never",
-        ));
-    }
-    if !matches!(replication.scrub_interval_s, 0 | 60..=YEAR_S) {
-        return Err(Refusal::invalid(
-            "scrub interval",
-            "must be 1 minute to 365 days, or 0 for never",
-        ));
-    }
-    let (rebalance, boot) = (settings.rebalance, settings.boot);
-    let ranges = [
-        (
-            rebalance.window_s,
-            3..=3600,
-            "rebalancing window",
-            "must be 3 seconds to 1 hour",
-        ),
-        (
-            rebalance.cooldown_s,
-            0..=7 * 86_400,
-            "rebalancing cooldown",
-            "must be at most 7 days",
-        ),
-        (
-            rebalance.per_hour,
-            1..=1000,
-            "rebalancing limit",
-            "must be 1 to 1000 migrations per hour",
-        ),
-        (
-            boot.per_node,
-            1..=10_000,
-            "boots per node",
-            "must be 1 to 10000",
-        ),
-        (boot.time_s, 0..=3600, "boot time", "must be at most 1 hour"),
-    ];
-    if let Some((_, _, field, problem)) = ranges
-        .into_iter()
-        .find(|(value, range, ..)| !range.contains(value))
-    {
-        return Err(Refusal::invalid(field, problem));
-    }
-    let lease = settings.lease;
-    if !(1_000..=600_000).contains(&lease.duration_ms) {
-        return Err(Refusal::invalid("lease", "duration must be 1 s to 10 min"));
-    }
-    if lease.renew_ms < 100 || lease.renew_ms > lease.duration_ms / 2 {
+    if settings.lease.renew_ms > settings.lease.duration_ms / 2 {
         return Err(Refusal::invalid(
             "lease renewal",
             "interval must be between 100 ms and half the lease duration",

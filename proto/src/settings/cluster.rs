@@ -1,4 +1,6 @@
 //! The settings of the cluster. `docs/CONTRIBUTING.md` explains how to add one.
+//!
+//! Every replica checks log entries against these ranges, so changing one needs a feature level.
 
 use super::Effect::{NextLease, NextStart};
 use super::Kind::{Switch, Text};
