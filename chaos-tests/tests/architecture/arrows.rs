@@ -149,7 +149,10 @@ fn check_names(path: &str, text: &str) -> Violations {
         return vec![format!("{path}: a source outside of every crate")];
     };
     let code = code_only(text);
-    let named: BTreeSet<_> = words(&code)
+    let named: BTreeSet<_> = code
+        .lines()
+        .filter(|line| line.contains("godwit_"))
+        .flat_map(words)
         .filter_map(|(_, word)| word.strip_prefix("godwit_"))
         .map(|name| name.replace('_', "-"))
         .collect();

@@ -1,9 +1,18 @@
 //! Rust sources as far as these checks need to understand them: what is code, what is a test.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::{Arc, Mutex, OnceLock};
 
 /// The text with comments, strings and characters blanked out. Lines and columns stay.
 pub(crate) fn code_only(text: &str) -> String {
+    // Many rules ask for the same files, and scanning them is slow without optimization.
+    static SCANNED: Mutex<BTreeMap<String, Arc<OnceLock<String>>>> = Mutex::new(BTreeMap::new());
+    let code = Arc::clone(SCANNED.lock().unwrap().entry(text.into()).or_default());
+    code.get_or_init(|| blank_out(text)).clone()
+}
+
+fn blank_out(text: &str) -> String {
     let bytes = text.as_bytes();
     let mut code = bytes.to_vec();
     let mut at = 0;

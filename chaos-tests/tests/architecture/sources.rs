@@ -145,10 +145,10 @@ fn check_indentation(path: &str, text: &str) -> Violations {
         if starts_with_code && blocks.last().is_some_and(|outer| indent < *outer) {
             violations.push(format!("{path}:{}: indent this by hand", line + 1));
         }
-        for brace in code.matches(['{', '}']) {
-            if brace == "{" {
+        for &byte in code.as_bytes() {
+            if byte == b'{' {
                 blocks.push(indent);
-            } else {
+            } else if byte == b'}' {
                 blocks.pop();
             }
         }

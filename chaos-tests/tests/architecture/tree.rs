@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::OnceLock;
 
 use serde_json::Value;
 
@@ -80,9 +81,11 @@ pub(crate) fn read(path: &str) -> String {
 
 /// What cargo says about the workspace and all it builds with on Linux.
 pub(crate) fn cargo_metadata() -> Value {
+    static METADATA: OnceLock<Value> = OnceLock::new();
     // Without a platform, cargo wants the packages of every platform at hand.
-    let output = cargo("metadata --format-version 1 --filter-platform x86_64-unknown-linux-gnu");
-    serde_json::from_str(&output).unwrap()
+    let arguments = "metadata --format-version 1 --filter-platform x86_64-unknown-linux-gnu";
+    let read = || serde_json::from_str(&cargo(arguments)).unwrap();
+    METADATA.get_or_init(read).clone()
 }
 
 /// The output of a cargo command that changes nothing.
