@@ -158,6 +158,10 @@ mod tests {
         let is_queued = |number: &usize| writer.append(line(*number).as_bytes()).is_ok();
         let count = (0..20_000).take_while(is_queued).count();
         assert!((4096..5000).contains(&count), "{count}");
+        // Backdates the hanging call, so that the timeout for closing has already expired.
+        if let Some(since) = &mut writer.0.queue().writing_since {
+            *since = since.checked_sub(CLOSE_TIMEOUT).unwrap();
+        }
         drop(writer);
         let mut text = String::new();
         reader.read_to_string(&mut text).unwrap();

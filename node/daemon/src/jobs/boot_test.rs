@@ -54,6 +54,7 @@ async fn watch<F: Future<Output = bool>>(
     mut console: Box<dyn Duplex>,
     expected: &str,
     output: &mut Vec<u8>,
+    interval: Duration,
     agent_responds: impl Fn() -> F,
 ) -> Result<Option<&'static str>, CodedError> {
     let mut probed = Instant::now();
@@ -62,7 +63,7 @@ async fn watch<F: Future<Output = bool>>(
             let message = "the guest has entered emergency mode";
             return Err(CodedError::new(ErrorCode::WrongState, message));
         }
-        if probed.elapsed() >= PROBE_INTERVAL {
+        if probed.elapsed() >= interval {
             if agent_responds().await {
                 return Ok(Some("its guest agent responded"));
             }
@@ -70,10 +71,10 @@ async fn watch<F: Future<Output = bool>>(
         }
         let kept = KEPT_OUTPUT_BYTES + expected.len();
         output.drain(..output.len().saturating_sub(kept));
-        match timeout(PROBE_INTERVAL, console.read_buf(output)).await {
+        match timeout(interval, console.read_buf(output)).await {
             Ok(Ok(1..)) => {}
             Ok(_) => return Ok(None),
-            Err(_) => drop(timeout(PROBE_INTERVAL, console.write_all(b"\r")).await),
+            Err(_) => drop(timeout(interval, console.write_all(b"\r")).await),
         }
     }
     Ok(Some("its console showed the expected text"))
@@ -149,7 +150,14 @@ impl Jobs {
                 .vm_requests
                 .console(test.new.id, ConsoleKind::Serial)
                 .await
-                && let Some(sign) = watch(console, &test.expect, output, agent_responds).await?
+                && let Some(sign) = watch(
+                    console,
+                    &test.expect,
+                    output,
+                    PROBE_INTERVAL,
+                    agent_responds,
+                )
+                .await?
             {
                 return Ok(sign);
             }
@@ -185,19 +193,29 @@ impl Jobs {
 mod tests {
     use super::*;
 
-    async fn watch_with_agent(text: &str) -> Result<Option<&'static str>, CodedError> {
+    async fn watch_with_agent(
+        text: &str,
+        interval: Duration,
+    ) -> Result<Option<&'static str>, CodedError> {
         // A small buffer splits the text across reads.
         let (console, mut guest) = tokio::io::duplex(8);
         let mut output = Vec::new();
-        let watched = watch(Box::new(console), "login:", &mut output, || async { true });
+        let watched = watch(
+            Box::new(console),
+            "login:",
+            &mut output,
+            interval,
+            || async { true },
+        );
         tokio::join!(watched, guest.write_all(text.as_bytes())).0
     }
 
     #[tokio::test]
     async fn a_guest_in_emergency_mode_has_not_come_up_although_its_agent_responds() {
-        let failed = watch_with_agent("\r\nYou are in emergency mode. After logging in,").await;
+        let text = "\r\nYou are in emergency mode. After logging in,";
+        let failed = watch_with_agent(text, PROBE_INTERVAL).await;
         assert!(failed.unwrap_err().to_string().contains("emergency mode"));
-        let booted = watch_with_agent("Started QEMU Guest Agent.").await;
+        let booted = watch_with_agent("Started QEMU Guest Agent.", Duration::from_millis(10)).await;
         assert_eq!(booted.unwrap(), Some("its guest agent responded"));
     }
 }

@@ -24,8 +24,8 @@ use crate::rpc::peer::{ask, wrong_answer};
 use crate::rpc::peer_trust::no_member;
 use crate::threads::run_blocking;
 
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(if cfg!(test) { 20 } else { 1000 });
+const RETRY_PAUSE: Duration = POLL_INTERVAL;
 /// How long a voter may take to issue a certificate.
 const ISSUE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The most steps in a row: more than a node needs to catch up with a replacement.
