@@ -4,6 +4,7 @@
 
 mod bad_input;
 mod bench;
+mod ceph_images;
 mod chaos;
 mod cluster;
 mod commands;
@@ -33,7 +34,6 @@ mod pid_namespace;
 mod priority;
 mod private;
 mod protocol;
-mod rbd;
 mod reach;
 mod relay;
 mod run_boot_source;

@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use super::sites::Site;
 use super::{CHECKS_MEMORY, Cluster, Leases};
-use crate::rbd::has_ceph;
+use crate::ceph_images::has_ceph;
 use crate::support::{assert_contains, assert_contains_all, field, string};
 
 const WRITER: &str = "every=200 blk=rate:50,size:256K,flush:4";
