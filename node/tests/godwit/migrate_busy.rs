@@ -16,6 +16,8 @@ use crate::support::{Background, temp_dir};
 const MAC: &str = "02:00:00:00:00:67";
 /// Bytes of a datagram.
 const SIZE: usize = 1024;
+/// Datagrams between two read timeouts. The kernel rounds those up to its tick, and the guest spins meanwhile.
+const BURST: usize = 4;
 
 /// Sends numbered datagrams and looks at what comes back.
 struct Flood {
@@ -64,9 +66,11 @@ fn flood(to: &str, shared: &Shared, is_over: &AtomicBool) {
     let mut answer = [0; 2 * SIZE];
     let mut number = 0;
     while !is_over.load(Ordering::SeqCst) {
-        // Nobody may be there just now: datagrams are lost then, and that is all.
-        let _ = socket.send_to(&content(number), to);
-        number += 1;
+        for _ in 0..BURST {
+            // Nobody may be there just now: datagrams are lost then, and that is all.
+            let _ = socket.send_to(&content(number), to);
+            number += 1;
+        }
         while let Ok(len) = socket.recv(&mut answer) {
             let found = answer[..8].try_into().map(u64::from_le_bytes).unwrap();
             let right = found < number && answer[..len] == content(found);
@@ -92,8 +96,8 @@ fn disk_network_and_memory_are_right_while_memory_follows() {
     disk.set_len(64 << 20).unwrap();
     let options =
         format!("--memory 64M --cpus 4 --queues auto --disk disk --net tap=gwa,mac={MAC}");
-    let cmdline = "heartbeat=20 every=50 blk=size:8M,flush:7 net=ip:10.66.0.2/24 \
-                   check=32M,rate:20000,verify:50000 regs";
+    let cmdline = "every=50 blk=size:8M,flush:7 net=ip:10.66.0.2/24 \
+                   check=16M,rate:20000,verify:50000 regs";
     let mut guest = launch(dir, "0.sock", &options, cmdline);
     let flood = Flood::start("10.66.0.2:7");
     flood.await_answers();

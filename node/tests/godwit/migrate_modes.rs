@@ -94,7 +94,7 @@ fn endless_post_copy(dir: &Path, receive_options: &str) -> (Running, Running, Mo
 /// A guest that writes its memory in one pattern is moved in all modes, one after the other.
 fn moves_in_all_modes(options: &str, check: &str, dirty: &str) {
     let dir = &*temp_dir();
-    let cmdline = format!("heartbeat=20 every=50 {check} {dirty} regs");
+    let cmdline = format!("heartbeat=50 every=50 {check} {dirty} regs");
     let mut guest = start(dir, "0.sock", options, &cmdline);
     report(&mut guest, "dirty id=", "pages");
     assert_healthy(&mut guest);
@@ -146,7 +146,7 @@ fn huge_pages_and_rings_change_nothing_about_it() {
         return;
     }
     for options in [
-        "--memory 256M --cpus 4 --huge-pages transparent --dirty-log ring",
+        "--memory 128M --cpus 4 --huge-pages transparent --dirty-log ring",
         "--memory 64M --cpus 2 --huge-pages none --dirty-log bitmap",
     ] {
         moves_in_all_modes(

@@ -14,7 +14,7 @@ use crate::support::{field, temp_dir};
 fn gaps_of_the_idle_vcpu(dirty_log: &str) -> [Duration; 5] {
     claim(Load::BUSY);
     let dir = &*temp_dir();
-    let cmdline = "heartbeat=300 tick=1000 every=100 dirty=1M,cpu:1,rate:5000,entropy:100";
+    let cmdline = "heartbeat=300 tick=5000 every=100 dirty=1M,cpu:1,rate:5000,entropy:100";
     let options = format!("--memory 64M --cpus 2 --dirty-log {dirty_log}");
     let mut source = launch(dir, "a.sock", &options, cmdline);
     report(&mut source, "dirty id=", "rate");

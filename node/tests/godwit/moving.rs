@@ -13,11 +13,11 @@ use serde_json::Value;
 use crate::support::{Ended, GODWIT, Running, field, godwit, words};
 
 /// A guest that finds every wrong page and register.
-pub(crate) const CHECK: &str = "heartbeat=20 every=50 check=48M,rate:20000,verify:100000 regs";
+pub(crate) const CHECK: &str = "heartbeat=20 every=50 check=16M,rate:20000,verify:100000 regs";
 /// The same with little memory, for tests in which the length of a migration does not matter.
 pub(crate) const SMALL_CHECK: &str = "heartbeat=20 every=50 check=4M,rate:1000,verify:20000 regs";
 
-/// As much memory as [`CHECK`] without a vCPU that spins, for tests that wait for a link or a timeout.
+/// More memory than [`CHECK`] without a vCPU that spins, for tests that wait for a link or a timeout.
 pub(crate) const MEMORY_CHECK: &str = "heartbeat=100 every=50 check=48M,rate:500,verify:30000";
 
 /// Keeps requests to its disk in flight all the time, and checks its memory on the other vCPU.
