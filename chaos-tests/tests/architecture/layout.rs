@@ -97,6 +97,38 @@ fn pure_crates_ban_clocks_threads_and_randomness() {
 }
 
 #[test]
+fn a_library_whose_unit_tests_are_not_built_has_none() {
+    let sources = tree::sources(&["rs", "toml"]);
+    let is_untested = |manifest: &str| {
+        let mut tables = manifest.split("\n[");
+        tables.any(|table| table.starts_with("lib]") && table.contains("\ntest = false"))
+    };
+    let folders: Vec<_> = sources
+        .iter()
+        .filter(|source| is_untested(&source.text))
+        .filter_map(|source| source.path.strip_suffix("Cargo.toml"))
+        .map(|folder| format!("{folder}src/"))
+        .collect();
+    assert!(folders.iter().any(|folder| folder == "proto/src/"));
+    let violations: Violations = sources
+        .iter()
+        .filter(|source| {
+            folders
+                .iter()
+                .any(|it| source.path.starts_with(it.as_str()))
+        })
+        .filter(|source| source.text.contains("#[test]"))
+        .map(|source| {
+            format!(
+                "{} has a test that never runs; move it to tests/",
+                source.path
+            )
+        })
+        .collect();
+    assert_none(&violations);
+}
+
+#[test]
 fn a_strange_or_missing_entry_is_found() {
     assert_none(&check_top(TOP.into_iter().chain([".ci", ".gitignore"])));
     let without_docs = TOP.into_iter().filter(|name| *name != "docs");

@@ -60,7 +60,7 @@ macro_rules! families {
             #[must_use]
             pub fn newest_field(&self) -> Option<Newest> {
                 match SideRecords::split(self.clone()).0 {
-                    $(Self::$name(command) => crate::payload::encode(&command).ok()?.1,)*
+                    $(Self::$name(command) => field::newest(&command),)*
                 }
             }
         }

@@ -155,18 +155,3 @@ const fn headline(reason: StallReason) -> &'static str {
         StallReason::PostCopy => "is stalled, waiting for memory: ",
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn notes_are_read_as_they_were_written() {
-        let grace = Duration::from_secs(300);
-        assert_eq!(grace_in(&actor_with_grace("root", grace)), Some(grace));
-        assert_eq!(grace_in("root"), None);
-        for forced in [None, Some(Forced::OnRequest), Some(Forced::After(grace))] {
-            assert_eq!(forced_in(&actor_with_forced("node a", forced)), forced);
-        }
-    }
-}

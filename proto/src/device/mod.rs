@@ -484,6 +484,3 @@ impl GuestTemplate {
         .with_memory_devices(self.hardware.balloon, self.hardware.hot_plug)
     }
 }
-
-#[cfg(test)]
-mod tests;

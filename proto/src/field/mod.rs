@@ -85,6 +85,12 @@ pub struct Newest {
     pub name: Name,
 }
 
+/// The newest required field that is set in `value`. `None` also if `value` cannot be encoded.
+#[must_use]
+pub fn newest(value: &impl Encode) -> Option<Newest> {
+    payload::encode(value).ok()?.1
+}
+
 /// A row of the table.
 #[derive(Archive, Serialize, Deserialize, Debug)]
 pub(crate) struct Row {
@@ -222,6 +228,3 @@ macro_rules! attribute {
 
 attribute!(Optional<NAME>, None);
 attribute!(Required<NAME, LEVEL>, Some(LEVEL));
-
-#[cfg(test)]
-mod tests;

@@ -308,6 +308,3 @@ fn encode_number(
     out.extend_from_slice(payload);
     Ok(out)
 }
-
-#[cfg(test)]
-mod tests;

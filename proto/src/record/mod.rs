@@ -201,6 +201,3 @@ pub mod support {
         })
     }
 }
-
-#[cfg(test)]
-mod tests;

@@ -10,3 +10,4 @@ mod golden;
 mod mutations;
 mod round_trip;
 mod samples;
+mod types;

@@ -1,21 +1,22 @@
-use rkyv::{Archive, Deserialize, Serialize};
+//! Tests of `record`.
 
-use super::*;
-use crate::state::memory::{MemoryLayout, MemoryRange};
-use crate::state::power::GedState;
+use godwit_proto::record::*;
+use godwit_proto::state::memory::{MemoryLayout, MemoryRange};
+use godwit_proto::state::power::GedState;
+use rkyv::{Archive, Deserialize, Serialize};
 
 /// Version 1 of a record, without the unit that version 2 has.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 struct DelayV1 {
     seconds: u32,
 }
-record!(DelayV1, Kind::Clock, version = 1);
+godwit_proto::record!(DelayV1, Kind::Clock, version = 1);
 
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 struct Delay {
     nanoseconds: u64,
 }
-record!(Delay, Kind::Clock, version = 2, previous = DelayV1);
+godwit_proto::record!(Delay, Kind::Clock, version = 2, previous = DelayV1);
 
 impl From<DelayV1> for Delay {
     fn from(old: DelayV1) -> Self {
@@ -38,7 +39,7 @@ impl Previous<DelayV1> for Delay {
 struct DelayV3 {
     picoseconds: u64,
 }
-record!(DelayV3, Kind::Clock, version = 3);
+godwit_proto::record!(DelayV3, Kind::Clock, version = 3);
 
 /// Asserts that `result` is an error that matches `pattern`, and returns the error.
 macro_rules! assert_fails {
@@ -66,12 +67,23 @@ fn sequence(build: impl FnOnce(&mut RecordWriter)) -> Vec<u8> {
     writer.finish().unwrap()
 }
 
-fn unknown_kind(mandatory: bool) -> RecordHeader {
-    RecordHeader {
-        kind: 0xfffe,
-        version: 7,
-        mandatory,
-    }
+fn raw_record(kind: u16, version: u16, mandatory: bool, payload: &[u8]) -> Vec<u8> {
+    let mut header = [kind, version, mandatory.into(), 0]
+        .map(u16::to_le_bytes)
+        .concat();
+    header.extend(u32::try_from(payload.len()).unwrap().to_le_bytes());
+    let crc = crc32c::crc32c_append(crc32c::crc32c(&header), payload);
+    [&header[..], &crc.to_le_bytes(), payload].concat()
+}
+
+/// A sequence of a record of an unknown kind and `layout()`, as a later release could write it.
+fn with_unknown_kind(mandatory: bool) -> Vec<u8> {
+    let mut bytes = sequence(|_| ())[..8].to_vec();
+    bytes.extend(raw_record(0xfffe, 7, mandatory, b"new"));
+    bytes.extend(layout().encode().unwrap());
+    let end = [2, crc32c::crc32c(&bytes)].map(u32::to_le_bytes).concat();
+    bytes.extend(raw_record(Kind::End.number(), 1, true, &end));
+    bytes
 }
 
 #[test]
@@ -147,7 +159,7 @@ fn a_newer_optional_record_counts_as_absent_but_a_mandatory_one_does_not() {
 
 #[test]
 fn an_unknown_mandatory_record_fails_with_its_kind_and_version() {
-    let bytes = sequence(|w| w.append_payload(unknown_kind(true), b"new").unwrap());
+    let bytes = with_unknown_kind(true);
     let error = RecordReader::new(&bytes).unwrap_err();
     assert!(error.is_from_newer_build());
     assert_eq!(
@@ -158,10 +170,7 @@ fn an_unknown_mandatory_record_fails_with_its_kind_and_version() {
 
 #[test]
 fn an_unknown_optional_record_is_skipped() {
-    let bytes = sequence(|w| {
-        w.append_payload(unknown_kind(false), b"new").unwrap();
-        w.push(&layout()).unwrap();
-    });
+    let bytes = with_unknown_kind(false);
     let mut reader = RecordReader::new(&bytes).unwrap();
     assert_eq!(reader.one::<MemoryLayout>().unwrap(), layout());
     reader.finish().unwrap();
@@ -297,7 +306,7 @@ fn reserved_header_bits_are_refused_even_with_a_right_checksum() {
 
 #[test]
 fn length_and_count_are_bounded_on_both_sides() {
-    let long = crate::state::serial::SerialState {
+    let long = godwit_proto::state::serial::SerialState {
         in_buffer: vec![0; MAX_PAYLOAD_BYTES],
         ..Default::default()
     };

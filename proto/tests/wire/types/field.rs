@@ -1,10 +1,13 @@
+//! Tests of `field`.
+
+use godwit_proto::PayloadError;
+use godwit_proto::cluster::FeatureLevel;
+use godwit_proto::field::{self, Optional, Required, name};
+use godwit_proto::record::{
+    HAS_REQUIRED_FIELDS, Kind, Record, RecordError, RecordReader, RecordWriter, support,
+};
 use proptest::prelude::*;
 use rkyv::{Archive, Deserialize, Serialize};
-
-use super::{Optional, Required, name};
-use crate::cluster::FeatureLevel;
-use crate::payload::{PayloadError, decode, encode};
-use crate::record::{HAS_REQUIRED_FIELDS, Kind, Record, RecordError, RecordReader, RecordWriter};
 
 /// The types as they were released.
 mod old {
@@ -15,7 +18,7 @@ mod old {
         pub(super) data: Vec<u8>,
         pub(super) disks: Vec<Disk>,
     }
-    crate::record!(Vm, Kind::Ged, version = 1);
+    godwit_proto::record!(Vm, Kind::Ged, version = 1);
 
     #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq)]
     pub(super) enum Disk {
@@ -31,7 +34,7 @@ struct Vm {
     data: Vec<u8>,
     disks: Vec<Disk>,
 }
-crate::record!(Vm, Kind::Ged, version = 1);
+godwit_proto::record!(Vm, Kind::Ged, version = 1);
 
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq)]
 enum Disk {
@@ -62,6 +65,10 @@ fn vm(comment: &str, limits: &[Option<(u32, u32)>]) -> Vm {
     }
 }
 
+fn payload(vm: &Vm) -> Vec<u8> {
+    vm.to_payload().unwrap().1
+}
+
 fn old_vm(disks: usize) -> old::Vm {
     let path = "/a/path/that/is/stored/out/of/line".into();
     let mut disks = vec![old::Disk::File { path }; disks];
@@ -81,7 +88,7 @@ fn fields_with_their_default_leave_the_released_bytes_unchanged() {
 fn an_unknown_optional_field_is_skipped() {
     let (version, payload) = vm("web server", &[None]).to_payload().unwrap();
     assert_eq!(version, 1);
-    assert_eq!(decode::<old::Vm>(&payload).unwrap(), old_vm(1));
+    assert_eq!(old::Vm::from_payload(1, &payload).unwrap(), old_vm(1));
     // This is how the releases read a payload.
     let released = rkyv::from_bytes::<old::Vm, rkyv::rancor::Error>(&payload);
     assert_eq!(released.unwrap(), old_vm(1));
@@ -105,8 +112,8 @@ fn an_unknown_required_field_inside_a_known_one_is_rejected() {
         inner: T,
     }
     let inner = Some(Limit { iops: 1, burst: 2 });
-    let (bytes, _) = encode(&Outer { inner }).unwrap();
-    let error = decode::<Outer<Option<u32>>>(&bytes).unwrap_err();
+    let (_, bytes) = support::to_payload(Kind::Ged, 1, &Outer { inner }).unwrap();
+    let error = support::from_payload::<Outer<Option<u32>>>(Kind::Ged, &bytes).unwrap_err();
     assert!(error.to_string().contains("`test.burst`"), "{error}");
 }
 
@@ -124,7 +131,7 @@ fn an_optional_record_with_an_unknown_required_field_counts_as_absent() {
 #[test]
 fn the_newest_required_field_that_is_set_determines_the_level() {
     let newest = |vm: Vm| {
-        let (_, newest) = encode(&vm).unwrap();
+        let newest = field::newest(&vm);
         newest.map(|newest| (newest.level, newest.name.to_string()))
     };
     assert_eq!(newest(vm("comment", &[None])), None);
@@ -137,31 +144,40 @@ fn the_newest_required_field_that_is_set_determines_the_level() {
 #[test]
 fn data_that_looks_like_a_table_stays_data() {
     let plain = vm("", &[]);
-    let (forged, _) = encode(&vm("forged", &[])).unwrap();
-    let table_bytes = forged.len() - encode(&plain).unwrap().0.len();
+    let forged = payload(&vm("forged", &[]));
+    let table_bytes = forged.len() - payload(&plain).len();
     for data in [&forged[..table_bytes], &forged] {
         let data = data.to_vec();
         let vm = Vm {
             data,
             ..plain.clone()
         };
-        let (bytes, _) = encode(&vm).unwrap();
+        let bytes = payload(&vm);
         assert!(bytes.starts_with(&vm.data));
-        assert_eq!(decode::<Vm>(&bytes).unwrap(), vm);
+        assert_eq!(Vm::from_payload(1, &bytes).unwrap(), vm);
     }
 }
 
 #[test]
 fn a_field_that_occurs_twice_is_rejected() {
-    let (mut bytes, _) = encode(&vm("", &[Some((1, 0)), Some((2, 0))])).unwrap();
+    let mut bytes = payload(&vm("", &[Some((1, 0)), Some((2, 0))]));
     let second = [&name("test.limit").to_le_bytes()[..], &[1, 0, 0, 0]].concat();
     let at = bytes
         .windows(20)
         .position(|window| window == second)
         .unwrap();
     bytes[at + 16] = 0;
-    let error = decode::<Vm>(&bytes).unwrap_err();
-    assert!(matches!(error, PayloadError::DuplicateField), "{error}");
+    let error = Vm::from_payload(1, &bytes).unwrap_err();
+    assert!(
+        matches!(
+            error,
+            RecordError::Payload {
+                source: PayloadError::DuplicateField,
+                ..
+            }
+        ),
+        "{error}"
+    );
 }
 
 proptest! {
@@ -178,12 +194,12 @@ proptest! {
     fn a_damaged_table_is_rejected_or_gives_a_valid_value(
         changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..4),
     ) {
-        let (mut bytes, _) = encode(&vm("comment", &[Some((1, 2)), None, Some((3, 0))])).unwrap();
+        let mut bytes = payload(&vm("comment", &[Some((1, 2)), None, Some((3, 0))]));
         for (index, byte) in changes {
             *index.get_mut(&mut bytes) = byte;
         }
-        if let Ok(vm) = decode::<Vm>(&bytes) {
-            prop_assert_eq!(decode::<Vm>(&encode(&vm).unwrap().0).unwrap(), vm);
+        if let Ok(vm) = Vm::from_payload(1, &bytes) {
+            prop_assert_eq!(Vm::from_payload(1, &payload(&vm)).unwrap(), vm);
         }
     }
 }

@@ -1,6 +1,8 @@
-use super::*;
-use crate::guest::{BootSpec, Kernel, NetSpec, SerialSpec};
-use crate::record::{HAS_REQUIRED_FIELDS, Record};
+//! Tests of `device`.
+
+use godwit_proto::device::*;
+use godwit_proto::guest::{BootSpec, DiskSpec, GuestSpec, Kernel, NetSpec, SerialSpec};
+use godwit_proto::record::{HAS_REQUIRED_FIELDS, Kind, Record, support};
 
 /// A Q35 with every kind of device.
 fn spec() -> GuestSpec {
@@ -36,6 +38,18 @@ fn spec() -> GuestSpec {
 fn requesting(requested: &[(&str, u8)]) -> Result<GuestSpec, DeviceError> {
     let slots = spec().device_set().request(requested)?;
     Ok(GuestSpec { slots, ..spec() })
+}
+
+/// Any list as `Slots`, the way that a damaged or forged record yields it.
+fn decoded(devices: &[Device]) -> Slots {
+    let (_, payload) = support::to_payload(Kind::Ged, 1, &devices.to_vec()).unwrap();
+    support::from_payload(Kind::Ged, &payload).unwrap()
+}
+
+fn edit_slots(spec: &mut GuestSpec, edit: fn(&mut Vec<Device>)) {
+    let mut devices = spec.slots.stored().to_vec();
+    edit(&mut devices);
+    spec.slots = decoded(&devices);
 }
 
 fn layout(spec: &GuestSpec) -> String {
@@ -142,11 +156,11 @@ fn a_stored_list_must_have_exactly_the_devices_of_its_vm() {
         |spec| spec.rng = false,
         |spec| spec.nets[0].id = "wan".into(),
         |spec| spec.disks[2].read_only = false,
-        |spec| spec.slots.0.truncate(5),
-        |spec| spec.slots.0.push(spec.slots.0[0].clone()),
-        |spec| spec.slots.0.swap(0, 1),
-        |spec| spec.slots.0[1].slot = 1,
-        |spec| spec.slots.0[5].slot = 31,
+        |spec| edit_slots(spec, |list| list.truncate(5)),
+        |spec| edit_slots(spec, |list| list.push(list[0].clone())),
+        |spec| edit_slots(spec, |list| list.swap(0, 1)),
+        |spec| edit_slots(spec, |list| list[1].slot = 1),
+        |spec| edit_slots(spec, |list| list[5].slot = 31),
     ];
     for (index, change) in changes.into_iter().enumerate() {
         let mut spec = requesting(&[("lan", 9)]).unwrap();
@@ -159,7 +173,7 @@ fn a_stored_list_must_have_exactly_the_devices_of_its_vm() {
 fn a_huge_spec_is_rejected_before_its_lists_are_compared() {
     let mut spec = spec();
     let id = "unknown".into();
-    spec.slots = Slots(vec![
+    spec.slots = decoded(&vec![
         Device {
             slot: 1,
             kind: DeviceKind::Disk,
@@ -174,7 +188,7 @@ fn a_huge_spec_is_rejected_before_its_lists_are_compared() {
 
 #[test]
 fn older_releases_reject_a_vm_only_if_a_disk_has_several_queues() {
-    use crate::process::Request;
+    use godwit_proto::process::Request;
     for (vcpus, count) in [(1, 1), (2, 2), (64, 8)] {
         let mut spec = spec();
         for disk in &mut spec.disks {

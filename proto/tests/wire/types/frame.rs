@@ -1,7 +1,23 @@
-use super::*;
+//! Tests of `frame`.
+
+use godwit_proto::frame::*;
+use godwit_proto::version::VersionRange;
+
+/// The flag of a frame that a receiver may skip.
+const OPTIONAL: u16 = 1;
+
+/// A frame of version 1 with any kind and flags, as a later release could write it.
+fn raw_frame(kind: u16, flags: u16, payload: &[u8]) -> Vec<u8> {
+    let mut frame = request(payload);
+    frame[6..8].copy_from_slice(&kind.to_le_bytes());
+    frame[8..10].copy_from_slice(&flags.to_le_bytes());
+    let crc = crc32c::crc32c(&frame[..20]);
+    frame[20..24].copy_from_slice(&crc.to_le_bytes());
+    frame
+}
 
 const LIMITS: Limits = Limits {
-    versions: crate::process::VERSIONS,
+    versions: godwit_proto::process::VERSIONS,
     max_payload_bytes: 64,
 };
 
@@ -112,13 +128,13 @@ fn a_version_the_receiver_does_not_speak_is_refused_except_in_a_hello() {
 
 #[test]
 fn an_unknown_kind_is_an_error_unless_it_is_optional() {
-    let mandatory = encode_number(999, 1, 0, b"?", 64).unwrap();
+    let mandatory = raw_frame(999, 0, b"?");
     assert_eq!(
         decode(&mandatory, &LIMITS),
         Err(FrameError::UnknownKind { kind: 999 })
     );
 
-    let mut stream = encode_number(999, 1, OPTIONAL, b"?", 64).unwrap();
+    let mut stream = raw_frame(999, OPTIONAL, b"?");
     stream.extend(request(b"known"));
     let (frames, end) = decode_in_pieces(&stream, 5);
     end.unwrap();
@@ -128,7 +144,7 @@ fn an_unknown_kind_is_an_error_unless_it_is_optional() {
 
 #[test]
 fn reserved_bits_are_refused() {
-    let frame = encode_number(2, 1, 0x8001, b"", 64).unwrap();
+    let frame = raw_frame(2, 0x8001, b"");
     assert_eq!(
         decode(&frame, &LIMITS),
         Err(FrameError::UnknownFlags { flags: 0x8001 })

@@ -1,0 +1,31 @@
+//! Tests of single modules. They are here because unit tests would compile the crate a second time.
+
+mod api_error;
+mod api_guest_conversions;
+mod api_image;
+mod api_time;
+mod cluster_cpu;
+mod cluster_entry;
+mod cluster_guest_options;
+mod cluster_guest_preferences;
+mod cluster_inbound_rule;
+mod cluster_meta;
+mod cluster_object;
+mod cluster_project_name;
+mod cluster_released_text;
+mod codes;
+mod device;
+mod device_names;
+mod field;
+mod frame;
+mod id;
+mod migrate_terms;
+mod page_set;
+mod process_console;
+mod record;
+mod record_kind;
+mod replica_file;
+mod settings;
+mod settings_kind;
+mod size;
+mod version;
