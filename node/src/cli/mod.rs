@@ -53,7 +53,9 @@ struct Cli {
     command: Command,
 }
 
+// Only the subcommand that runs is constructed. See `help::program` for all of them.
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 enum Command {
     Run(Box<standalone::run::Run>),
     Restore(standalone::restore::Restore),

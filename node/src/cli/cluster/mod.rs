@@ -47,6 +47,7 @@ use crate::cli::placement::rebalance::RebalanceArgs;
 
 /// Create a cluster, add and maintain nodes, and show cluster status
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 pub(super) enum Cluster {
     Status(Status),
     #[command(name = "settings")]

@@ -19,9 +19,11 @@ use clap::{ArgMatches, Command, CommandFactory};
 use self::layout::{COMMON_OPTIONS, GROUPS};
 use crate::cli::Cli;
 
-/// The command line, with the common options first.
+/// The whole command line, with the common options first.
 pub(super) fn program() -> Command {
-    order_options(Cli::command(), "")
+    let mut program = Cli::command();
+    program.build();
+    order_options(program, "")
 }
 
 fn order_options(mut command: Command, path: &str) -> Command {
@@ -50,13 +52,19 @@ fn common_options(path: &str) -> Vec<&'static str> {
 }
 
 /// Parses the arguments of this process, or exits with the help or a usage error.
-pub(super) fn matches_or_exit(program: &mut Command) -> ArgMatches {
+pub(super) fn matches_or_exit() -> (Command, ArgMatches) {
     let words = Vec::from_iter(std::env::args_os());
+    let mut partial = Cli::command();
+    if let Ok(matches) = partial.try_get_matches_from_mut(&words) {
+        return (partial, matches);
+    }
+    // A deferred subcommand has no description and no aliases yet.
+    let mut program = program();
     let error = match program.try_get_matches_from_mut(&words) {
-        Ok(matches) => return matches,
+        Ok(matches) => return (program, matches),
         Err(error) => error,
     };
-    let Some(text) = rewrite(program, &error, &words) else {
+    let Some(text) = rewrite(&program, &error, &words) else {
         error.exit()
     };
     // Like clap, ignore a reader that has closed the pipe.
@@ -162,7 +170,7 @@ mod tests {
             expected.extend(grouped.flat_map(|row| row[2].split(' ')).map(str::to_owned));
             for inner in command
                 .get_subcommands()
-                .filter(|inner| !inner.is_hide_set())
+                .filter(|inner| !inner.is_hide_set() && inner.get_name() != "help")
             {
                 let name = inner.get_name();
                 expected.push(name.to_owned());

@@ -25,8 +25,7 @@ const UNUSED: [[&str; 4]; 8] = [
 
 /// Parses the command line, and prints the warnings.
 pub(crate) fn parse() -> Cli {
-    let mut program = help::program();
-    let matches = help::matches_or_exit(&mut program);
+    let (mut program, matches) = help::matches_or_exit();
     let used = Used::of(&program, &matches);
     let format = match used.is_given("json") {
         true => Some(&Format::Json),
@@ -184,7 +183,6 @@ mod tests {
     #[test]
     fn options_without_an_effect_are_named() {
         let mut program = help::program();
-        program.build();
         for [name, options, _, others] in UNUSED {
             let command = name
                 .split(' ')

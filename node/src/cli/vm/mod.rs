@@ -85,6 +85,7 @@ pub(super) struct Vm {
 }
 
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 enum Command {
     Create(Box<Create>),
     Import(Box<import::Import>),
