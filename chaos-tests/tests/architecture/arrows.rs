@@ -17,6 +17,7 @@ const ARROWS: &[(&str, Option<&str>)] = &[
     ("vmm/cpuid", Some("proto")),
     ("vmm/holes", Some("")),
     ("vmm/memory", Some("proto")),
+    ("vmm/ovmf", Some("")),
     ("vmm/vcpu-interface", Some("proto")),
     ("vmm/emulator", Some("proto cpuid memory vcpu-interface")),
     ("vmm", None),

@@ -13,8 +13,6 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::time::SystemTime;
 
-use lzma_rust2::LzmaReader;
-
 use crate::boot::open_file;
 use crate::devices::firmware::{VariableFlash, empty_variable_store};
 use crate::memory::layout::{FIRMWARE_BYTES, VARIABLES_BYTES};
@@ -25,18 +23,6 @@ pub(crate) const TEMPLATES: [&str; 2] = [
     "/usr/share/OVMF/OVMF_VARS_4M.ms.fd",
     "/usr/share/qemu/ovmf-x86_64-ms-4m-vars.bin",
 ];
-
-/// The GUID of a compressed section, and the distance from there to its data (UEFI Platform Initialization 1.8, volume 3,
-/// 3.2.5.7).
-const LZMA_SECTION: [u8; 16] = guid(0xee4e_5898_3914_4259_9d6e_dc7b_d794_03cf);
-const SECTION_DATA: usize = 20;
-/// The modules that edk2 includes only with `SECURE_BOOT_ENABLE` and with `SMM_REQUIRE` (`OvmfPkg/OvmfPkgX64.fdf`).
-const SECURE_BOOT_CONFIG_DXE: [u8; 16] = guid(0xf0e6_a44f_7195_41c3_ac64_54f2_02cd_0a21);
-const SMM_ACCESS_PEI: [u8; 16] = guid(0x6c0e_75b4_b0b9_44d1_8210_3377_d7b4_e066);
-/// OVMF's modules take 13 MiB.
-const MAX_MODULES_BYTES: u32 = 32 << 20;
-const CHUNK_BYTES: usize = 64 << 10;
-const UNREADABLE: SecureBootError = SecureBootError::Firmware("its modules cannot be read");
 
 /// Why Secure Boot would not be enforced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -106,36 +92,7 @@ fn check_code(code: &[u8]) -> Result<(), SecureBootError> {
     if code.len() as u64 != FIRMWARE_BYTES - VARIABLES_BYTES {
         return Err(SecureBootError::Firmware("it is not a 4 MiB build"));
     }
-    let section = code.windows(16).position(|bytes| bytes == LZMA_SECTION);
-    let data = section
-        .and_then(|at| code.get(at + SECTION_DATA..))
-        .ok_or(UNREADABLE)?;
-    let reader =
-        LzmaReader::new_mem_limit(data, MAX_MODULES_BYTES >> 10, None).or(Err(UNREADABLE))?;
-    check_modules(&mut reader.take(MAX_MODULES_BYTES.into()))
-}
-
-/// PEI modules precede DXE modules, so the first match decides. That saves most of the decompression.
-fn check_modules(modules: &mut dyn Read) -> Result<(), SecureBootError> {
-    let mut chunk = Vec::new();
-    while modules
-        .take(CHUNK_BYTES as u64)
-        .read_to_end(&mut chunk)
-        .or(Err(UNREADABLE))?
-        > 0
-    {
-        // A file begins with its GUID, at a multiple of 8.
-        let mut rest = &chunk[..];
-        while let Some(name) = rest.first_chunk() {
-            match *name {
-                SMM_ACCESS_PEI => return Err(SecureBootError::Firmware("it needs SMM")),
-                SECURE_BOOT_CONFIG_DXE => return Ok(()),
-                _ => rest = &rest[8..],
-            }
-        }
-        chunk = rest.to_vec();
-    }
-    Err(SecureBootError::Firmware("it was built without it"))
+    godwit_ovmf::check_secure_boot(code).map_err(SecureBootError::Firmware)
 }
 
 fn template(files: &OpenedFiles) -> Result<Vec<u8>, SecureBootError> {
@@ -159,14 +116,4 @@ impl From<io::Error> for SecureBootError {
     fn from(error: io::Error) -> Self {
         Self::Read(error.kind())
     }
-}
-
-/// The bytes of a GUID, whose first three groups are little-endian (UEFI 2.10, appendix A).
-const fn guid(value: u128) -> [u8; 16] {
-    let mut bytes = value.to_be_bytes();
-    bytes.swap(0, 3);
-    bytes.swap(1, 2);
-    bytes.swap(4, 5);
-    bytes.swap(6, 7);
-    bytes
 }

@@ -90,14 +90,7 @@ fn mutated_variables_are_rejected_or_end_up_with_keys() {
 #[test]
 fn firmware_that_would_not_enforce_secure_boot_is_rejected() {
     let rejected = |why| Err(SecureBootError::Firmware(why));
-    let mut modules = vec![0; 2 * CHUNK_BYTES];
-    assert_eq!(
-        check_modules(&mut &modules[..]),
-        rejected("it was built without it")
-    );
-    modules[CHUNK_BYTES - 8..][..16].copy_from_slice(&SECURE_BOOT_CONFIG_DXE);
-    assert_eq!(check_modules(&mut &modules[..]), Ok(()));
-    assert_eq!(check_code(&modules), rejected("it is not a 4 MiB build"));
+    assert_eq!(check_code(&[0; 16]), rejected("it is not a 4 MiB build"));
     match std::fs::read("/usr/share/OVMF/OVMF_CODE_4M.secboot.fd") {
         Ok(code) => assert_eq!(check_code(&code), rejected("it needs SMM")),
         Err(error) => {

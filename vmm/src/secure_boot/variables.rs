@@ -1,6 +1,8 @@
 //! The Secure Boot keys in a variable store (edk2, `MdeModulePkg/Include/Guid/VariableFormat.h`), which a guest has written.
 
-use super::{SecureBootError, guid};
+use godwit_ovmf::guid;
+
+use super::SecureBootError;
 use crate::devices::firmware::empty_variable_store;
 
 /// Where the variables are in the flash.
