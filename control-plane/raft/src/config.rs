@@ -60,6 +60,19 @@ impl Default for Timing {
     }
 }
 
+impl Timing {
+    /// A third of the heartbeats, and elections after about a second.
+    #[must_use]
+    pub fn relaxed(self) -> Self {
+        Self {
+            heartbeat: self.heartbeat * 3,
+            election_min: self.election_min * 3,
+            election_max: self.election_max * 3,
+            ..self
+        }
+    }
+}
+
 /// How much log and memory a replica keeps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {

@@ -1,6 +1,7 @@
 //! A replica of the cluster's state.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::pin::Pin;
 use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -86,11 +87,17 @@ impl Replica {
     ///
     /// # Errors
     /// The timing is invalid, or the store cannot be opened or read.
-    pub async fn open(config: ReplicaConfig, link: Arc<dyn PeerLink>) -> Result<Self, OpenError> {
-        // Refuse an invalid configuration before any file is touched.
-        config.to_library()?;
-        let store = open_store(&config).await?;
-        Self::on(config, store, link).await
+    pub fn open(
+        config: ReplicaConfig,
+        link: Arc<dyn PeerLink>,
+    ) -> Pin<Box<dyn Future<Output = Result<Self, OpenError>> + Send>> {
+        // Boxed, or every caller's crate would compile all of openraft again.
+        Box::pin(async move {
+            // Refuse an invalid configuration before any file is touched.
+            config.to_library()?;
+            let store = open_store(&config).await?;
+            Self::on(config, store, link).await
+        })
     }
 
     /// Starts a replica on an open store.

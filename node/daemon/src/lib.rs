@@ -445,12 +445,17 @@ async fn replica(
     credentials: &Credentials,
     peers: &Peers,
 ) -> Result<Replica, CodedError> {
+    // Tests run dozens of unoptimized daemons on a few cores, where a stall must not start an election.
+    let timing = match std::env::var_os("GODWIT_TEST_RELAXED_RAFT") {
+        Some(_) => Timing::default().relaxed(),
+        None => Timing::default(),
+    };
     let replica_config = ReplicaConfig {
         node: credentials.node,
         cluster: credentials.cluster(),
         directory: data.replica(),
         first: credentials.peers.iter().map(peer::member).collect(),
-        timing: Timing::default(),
+        timing,
         limits: Limits::default(),
     };
     let link = Arc::new(RaftLink(peers.clone()));

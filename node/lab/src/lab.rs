@@ -251,6 +251,9 @@ impl Lab {
         if self.has_second_pool {
             command.current_dir(&self.nodes[index].dir);
         }
+        if self.options.relaxed_raft {
+            command.env("GODWIT_TEST_RELAXED_RAFT", "1");
+        }
         adjust(&mut command);
         self.nodes[index].daemon = Some(self.spawn_on_node(index, command)?);
         Ok(())

@@ -30,6 +30,8 @@ pub struct Options {
     pub place: Place,
     /// Whether leases last 3 s instead of 10 s.
     pub fast_leases: bool,
+    /// Whether Raft sends a third of its heartbeats, and waits three times as long before an election.
+    pub relaxed_raft: bool,
     /// Whether the network and the disks can be made to fail. Such a lab cannot outlive its creator.
     pub faults: bool,
     /// The nodes whose files are on XFS, where copies share blocks. This requires root, and such a lab cannot outlive its creator.
@@ -50,6 +52,7 @@ impl Options {
             workers: 0,
             place: Place::Below(std::env::temp_dir()),
             fast_leases: true,
+            relaxed_raft: false,
             faults: false,
             xfs_nodes: Vec::new(),
             interruptible: false,

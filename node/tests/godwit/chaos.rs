@@ -115,7 +115,7 @@ fn a_user_without_access_to_kvm_gets_the_emulator() {
     succeed(Command::new("cp").arg(GODWIT).arg(&program));
     let scenario = "version 1\nnodes 2\ncreate web disk=local\nwait-writes web\n";
     fs::write(dir.path().join("test.chaos"), scenario).unwrap();
-    claim(Load::BUSY);
+    claim(Load::VM);
     let mut command = Command::new(program);
     command.args(words("chaos replay test.chaos --shrink 0 --dir ."));
     succeed(command.current_dir(&dir).uid(NOBODY).gid(NOBODY));
@@ -123,7 +123,7 @@ fn a_user_without_access_to_kvm_gets_the_emulator() {
 
 #[test]
 fn a_disk_that_goes_back_in_time_fails_the_run_with_reports_and_a_scenario() {
-    claim(Load::BUSY);
+    claim(Load::VM);
     let dir = tempfile::tempdir().unwrap();
     let _left = Left(dir.path());
     // The run waits in `wait-writes` until this test has damaged the volume and starts the VM.
@@ -158,7 +158,7 @@ fn a_disk_that_goes_back_in_time_fails_the_run_with_reports_and_a_scenario() {
 
 #[test]
 fn a_replica_that_differs_by_one_byte_fails_the_run() {
-    claim(Load::BUSY);
+    claim(Load::VM);
     let dir = tempfile::tempdir().unwrap();
     let _left = Left(dir.path());
     let scenario = "nodes 2\ncreate db disk=replicated node=a\nrepeat 100\ncheck\nend";
@@ -182,7 +182,7 @@ fn a_replica_that_differs_by_one_byte_fails_the_run() {
 #[test]
 #[ignore = "may need several takeovers"]
 fn a_primary_that_does_not_hold_its_output_fails_the_run() {
-    claim(Load::BUSY);
+    claim(Load::VM);
     let dir = tempfile::tempdir().unwrap();
     let _left = Left(dir.path());
     // A kill right after a checkpoint loses nothing.
@@ -209,7 +209,7 @@ fn the_long_scenarios_are_valid() {
 
 #[test]
 fn a_run_that_is_interrupted_or_killed_leaves_nothing_behind() {
-    claim(Load::BUSY);
+    claim(Load::VM);
     for signal in [Signal::INT, Signal::KILL] {
         let dir = tempfile::tempdir().unwrap();
         let _left = Left(dir.path());
@@ -267,7 +267,7 @@ fn list<T: Resource>(lab: &Lab) -> Vec<T> {
 
 #[test]
 fn an_existing_cluster_is_tested_only_when_allowed_and_is_left_as_it_was() {
-    claim(Load::BUSY);
+    claim(Load::VM);
     let dir = tempfile::tempdir().unwrap();
     let mut lab = Lab::new(Options::new(GODWIT, "own", &["a", "b"])).unwrap();
     lab.form().unwrap();

@@ -118,7 +118,7 @@ struct Node {
 /// How long the nodes' leases last.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Leases {
-    /// 10 s.
+    /// 10 s, and an election only after about a second of silence.
     Default,
     /// 3 s, which a busy machine can miss. Only for tests in which a lease expires, or would without the behavior under test.
     Short,
@@ -212,6 +212,7 @@ impl Cluster {
         claim(Load::cluster(sites.len()));
         let options = Options {
             fast_leases: leases == Leases::Short,
+            relaxed_raft: leases == Leases::Default,
             daemon_options: daemon_options.iter().map(|&word| word.into()).collect(),
             ..Options::new(GODWIT, "godwit", &[])
         };
