@@ -1,5 +1,7 @@
 //! The phase of an operation in progress, what it waits for, and how to cancel it.
 
+use std::collections::BTreeSet;
+
 use godwit_proto::cluster::{
     BackupCommand, ClusterCommand, Command, GrowthPhase, Guest, Job, JobPhase, Migration,
     MigrationPhase, MoveOutcome, Node, ObjectRef, Operation, OperationKind, OperationRecord,
@@ -332,7 +334,12 @@ impl State {
             .map(|(object, error)| format!("{}: {}", self.called(object), error.message));
         Progress {
             phase: migrating(&drain.state),
-            percent: plan.and_then(|plan| percent(left.len(), plan.moves.len())),
+            percent: plan.and_then(|plan| {
+                // The plan has no VM that is blocked or stopped.
+                let planned = plan.moves.iter().map(|one| one.guest);
+                let all = BTreeSet::from_iter(planned.chain(left.iter().map(|guest| guest.id)));
+                percent(left.len(), all.len())
+            }),
             waits_for: blockers
                 .chain(
                     left.iter()

@@ -2,18 +2,18 @@
 
 use godwit_proto::cluster::{
     AccessRole, BackupCommand, CertificateCommand, Command, FeatureLevel, Grant, GuestControl,
-    MigrationReason, ObjectRef, ObservedState, OperationRecord, OperationType as Type,
+    MigrationReason, NodeCommand, ObjectRef, ObservedState, OperationRecord, OperationType as Type,
     ReplicaChange, RollChange, RollCommand, RollOptions, StandbyChange, limits,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::id::{JobId, OperationId};
+use godwit_proto::id::{GuestId, JobId, OperationId};
 
 use super::redundancy::{assert_fixed, rollback};
 use super::replicated::{Cluster, VM, node, pool};
 use super::{restored, tasks};
-use crate::plan;
 use crate::scheduler::Space;
 use crate::state::{Cancellation, Refusal};
+use crate::{commands, plan};
 
 const CANCELED: Option<Result<(), ErrorCode>> = Some(Err(ErrorCode::Cancelled));
 
@@ -321,6 +321,25 @@ fn a_drain_shows_the_snapshot_that_it_waits_for_and_then_continues() {
     assert!(waits_for(&cluster, Type::Drain)[0].contains(&cluster.job(job).meta.name));
     cluster.replicate(job).unwrap();
     assert_eq!(drain_steps(&cluster), 1);
+}
+
+#[test]
+fn the_progress_of_a_drain_counts_the_vms_that_its_plan_could_not_place() {
+    let mut cluster = Cluster::running(3);
+    let operation = OperationId::from_bytes(cluster.new_id());
+    let departed = [(GuestId::from_bytes([9; 16]), node(2))];
+    let drain = NodeCommand::Drain {
+        node: node(1),
+        operation,
+        plan: Some(commands::drain_plan(node(1), operation, departed).into()),
+        use_reserve: false,
+        stopped_vms: true,
+        move_replicas: false,
+        stop_blocked_s: None,
+    };
+    cluster.apply(Command::Node(drain)).unwrap();
+    let progress = cluster.state().progress(latest(&cluster, Type::Drain));
+    assert_eq!(progress.unwrap().percent, Some(50));
 }
 
 #[test]
