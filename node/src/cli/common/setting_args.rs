@@ -164,3 +164,19 @@ fn parse(setting: &Setting, text: &str) -> Result<Value, String> {
         _ => setting.kind.parse(text)?,
     })
 }
+
+/// For a deferred command with headings, which inherits the daemon's options before it has its own.
+pub(crate) trait GlobalOptions {
+    /// Shows them at the end of the help.
+    fn global_options_last(self) -> Self;
+}
+
+impl GlobalOptions for clap::Command {
+    fn global_options_last(self) -> Self {
+        let global = self.get_arguments().filter(|option| option.is_global_set());
+        let ids = Vec::from_iter(global.map(|option| option.get_id().clone()));
+        // `mut_arg` also moves an option to the end.
+        ids.iter()
+            .fold(self, |command, id| command.mut_arg(id, |option| option))
+    }
+}

@@ -13,7 +13,6 @@ use godwit_system::size::bytes;
 use super::output::Output;
 use super::session::Session;
 
-/// Whether to wait for the work.
 #[derive(Args, Clone, Copy, Debug)]
 pub(crate) struct Detach {
     /// Wait for the operation to complete (default)
@@ -30,7 +29,7 @@ impl Detach {
     }
 }
 
-/// Whether to wait for the work, and for how long.
+// No doc comment, which would replace the description of a deferred command.
 #[derive(Args, Clone, Copy, Debug)]
 pub(crate) struct Wait {
     #[command(flatten)]

@@ -3,10 +3,11 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::Args;
+use clap::{Args, Command, CommandFactory};
 use godwit_proto::codes::{CodedError, ErrorCode};
 
-use super::program;
+use super::complete;
+use crate::cli::Cli;
 use crate::cli::common::output::Output;
 
 /// Generate a man page for each command
@@ -29,6 +30,10 @@ impl ManPages {
     }
 }
 
+fn program() -> Command {
+    complete(Cli::command().disable_help_subcommand(true))
+}
+
 #[cfg(test)]
 mod tests {
     use std::fs;
@@ -44,5 +49,6 @@ mod tests {
         let create = page("godwit-vm-create.1").unwrap();
         assert!(create.contains(r"\-\-failover"), "{create}");
         assert!(page("godwit-look-at-disk.1").is_err(), "it is hidden");
+        assert!(page("godwit-help.1").is_err() && page("godwit-vm-help.1").is_err());
     }
 }

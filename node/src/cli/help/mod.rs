@@ -21,7 +21,11 @@ use crate::cli::Cli;
 
 /// The whole command line, with the common options first.
 pub(super) fn program() -> Command {
-    let mut program = Cli::command();
+    complete(Cli::command())
+}
+
+/// Constructs the deferred subcommands.
+fn complete(mut program: Command) -> Command {
     program.build();
     order_options(program, "")
 }

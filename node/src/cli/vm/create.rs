@@ -5,7 +5,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use crate::cli::common::error::prefixed;
-use crate::cli::common::setting_args::{Declared, SettingArgs};
+use crate::cli::common::setting_args::{Declared, GlobalOptions, SettingArgs};
 use clap::Args;
 use godwit_client::parse;
 use godwit_proto::api::{CreateGuest, Guest, NewDisk, NewNetworkCard, Node, Written};
@@ -42,7 +42,7 @@ Examples:
 /// each node.
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES, mut_arg("initrd", |option| option.requires("kernel")))]
-#[command(mut_arg("memory", |option| option.help(MEMORY_HELP)))]
+#[command(mut_arg("memory", |option| option.help(MEMORY_HELP)), global_options_last())]
 pub(super) struct Create {
     /// VM name: a-z, 0-9 and dashes
     name: String,

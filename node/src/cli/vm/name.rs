@@ -7,7 +7,7 @@ use godwit_proto::codes::CodedError;
 use crate::cli::common::find::Purpose;
 use crate::cli::common::session::Session;
 
-/// A guest by name or id.
+// No doc comment, which would replace the description of a deferred command.
 #[derive(Args, Clone, Debug)]
 pub(super) struct Name {
     /// VM name or ID

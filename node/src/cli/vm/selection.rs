@@ -10,7 +10,7 @@ use crate::cli::common::find::Purpose;
 use crate::cli::common::format::Format;
 use crate::cli::common::session::{Session, print};
 
-/// The VMs of a command.
+// No doc comment, which would replace the description of a deferred command.
 #[derive(Args, Clone, Debug)]
 pub(super) struct Selection {
     /// VM names or IDs

@@ -17,7 +17,7 @@ use crate::cli::common::args::{parse_switch, split_commas};
 use crate::cli::common::error::usage;
 use crate::cli::common::find::Purpose;
 use crate::cli::common::session::Session;
-use crate::cli::common::setting_args::{Declared, SettingArgs};
+use crate::cli::common::setting_args::{Declared, GlobalOptions, SettingArgs};
 use crate::cli::common::waiting::Wait;
 use crate::cli::storage::replica_text::report_pending_protection;
 
@@ -30,6 +30,7 @@ const MIN_MEMORY: &str = "hardware.min_memory_bytes";
 /// Either all settings change, or none. What a running VM cannot take stays pending until its next start, for example after
 /// `godwit vm reboot`. With --migrate, the other settings change first, and stay changed if the migration fails.
 #[derive(Args, Debug)]
+#[command(global_options_last())]
 pub(super) struct Set {
     #[command(flatten)]
     guest: Name,
