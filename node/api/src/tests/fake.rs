@@ -28,7 +28,7 @@ use prometheus_client::registry::Registry;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
 use tokio::sync::{Notify, watch};
 
-use self::node_report::report;
+pub(super) use self::node_report::report;
 use super::api::{BoxFuture, Cluster, ClusterStatus, Options, Stream};
 
 #[path = "fake/backups.rs"]

@@ -6,13 +6,13 @@ use std::process::{Command, Stdio};
 use std::sync::atomic::Ordering;
 
 use godwit_proto::cluster::{
-    self, MoveOutcome, MoveReason, RebalanceCommand, RebalanceMove, ReplicaChange,
+    self, MoveOutcome, MoveReason, NodeCommand, RebalanceCommand, RebalanceMove, ReplicaChange,
 };
 use godwit_proto::id::RebalanceId;
 use godwit_testkit::until;
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::fake::node_id;
+use super::fake::{node_id, report};
 use super::{Daemon, Ran};
 use crate::support::{assert_contains, assert_starts, items, ran, until_exit};
 
@@ -102,6 +102,24 @@ fn ctrl_c_leaves_a_resync_and_a_scrub_running() {
     daemon.ok("operation wait resync-v");
     interrupt(&daemon, "volume scrub v");
     daemon.ok("operation cancel scrub-v");
+}
+
+#[test]
+fn ctrl_c_leaves_a_volume_move_running() {
+    let daemon = Daemon::start();
+    daemon.fake.raise_level();
+    daemon.ok("pool create fast --path fast --kind local");
+    let mut report = Box::new(report(0, "a"));
+    report.pools = daemon.fake.state().pools().map(|pool| pool.id).collect();
+    let join = NodeCommand::Join {
+        report,
+        lower_baseline: false,
+    };
+    daemon.fake.apply(cluster::Command::Node(join)).unwrap();
+    daemon.ok("volume create v --pool local --size 1G --node a");
+    interrupt(&daemon, "volume move v --pool fast");
+    let moving = daemon.json("volume show v");
+    assert_eq!(moving["replication"]["moving_to"]["name"], "fast");
 }
 
 #[test]

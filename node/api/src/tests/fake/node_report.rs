@@ -4,7 +4,7 @@ use godwit_proto::cluster::{Capacity, CpuFeatures, CpuLevel, NodeCpu, NodeProces
 
 use super::node_id;
 
-pub(super) fn report(number: u8, name: &str) -> NodeReport {
+pub(crate) fn report(number: u8, name: &str) -> NodeReport {
     NodeReport {
         id: node_id(number),
         name: name.into(),
