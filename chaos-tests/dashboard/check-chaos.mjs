@@ -19,7 +19,10 @@ import { check, finish, messages } from './page.mjs';
 
 /** Random runs with partial faults create the VM `edge`. */
 const VIEWS = ['#/', '#/nodes/b', '#/guests', '#/guests/edge', '#/volumes', '#/moves', '#/operations', '#/events'];
-/** By the name of a `hook` step: the problem that the cluster has then, and whether it is a condition of node b. */
+/**
+ * By the name of a `hook` step: the problem that the cluster has then, and whether it is a condition of node b.
+ * @type {Record<string, { kind: string, isCondition: boolean }>}
+ */
 const PROBLEMS = {
   'pool-hangs': { kind: 'pool-unavailable', isCondition: true },
   'cable-is-out': { kind: 'network-down', isCondition: true },
@@ -42,11 +45,15 @@ const plain = (words) => words.toLowerCase().replace(/(\b\d+ ?(h|min|m|s)\b ?)+/
  * @returns {Promise<boolean>}
  */
 async function checkWords(what, page, command, pick) {
-  let words, texts = [];
+  /** @type {string | undefined} */
+  let words;
+  /** @type {string[]} */
+  let texts = [];
   const isShown = await until(what, async () => {
     words = pick(JSON.parse(await command('-o', 'json')));
     texts = words ? await Promise.all([page.locator('main').innerText(), command()]) : [];
-    return words && texts.every((shown) => plain(shown).includes(plain(words)));
+    const expected = words;
+    return expected && texts.every((shown) => plain(shown).includes(plain(expected)));
   }).catch(() => false);
   check(`the dashboard and the CLI show ${what} in the same words`, isShown, isShown ? words : [words ?? 'not reported', ...texts].join('\n'));
   return isShown;
@@ -56,7 +63,7 @@ async function checkWords(what, page, command, pick) {
 async function checkProblem(point, socket, [overview, node]) {
   const { kind, isCondition } = PROBLEMS[point];
   const problem = await checkWords(`the problem ${kind}`, overview, (...options) => cli(socket, 'cluster', 'status', ...options),
-    ({ problems }) => problems.find((one) => one.kind === kind)?.message);
+    ({ problems }) => problems.find((/** @type {{ kind: string }} */ one) => one.kind === kind)?.message);
   const condition = !isCondition || await checkWords('the condition of node b', node, (...options) => cli(socket, 'node', 'show', 'b', ...options),
     ({ conditions }) => conditions?.[0]?.message);
   await overview.screenshot({ path: join(SCREENSHOTS, `dashboard-${point}.png`), fullPage: true });
@@ -67,6 +74,7 @@ async function checkProblem(point, socket, [overview, node]) {
 const browser = await browse(tools('playwright-core'), { handleSIGINT: false, handleSIGTERM: false });
 /** @type {Awaited<ReturnType<typeof openTabs>>} */
 let dashboard;
+/** @type {string[]} */
 const points = [];
 
 /** @type {(point: string, socket: string) => Promise<boolean>} */
@@ -79,7 +87,7 @@ async function visit(point, socket) {
 
 // The hook lasts only for one point, so it asks this process, which keeps the browser.
 const server = createServer(async (request, response) => {
-  const isWell = await visit(request.url.slice(1), await text(request)).catch((error) => check('the hook completes', false, error.stack));
+  const isWell = await visit((request.url ?? '').slice(1), await text(request)).catch((error) => check('the hook completes', false, error.stack));
   response.writeHead(isWell ? 204 : 500).end();
 });
 try {

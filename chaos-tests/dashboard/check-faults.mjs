@@ -13,6 +13,7 @@ const VIEWS = ['#/', '#/guests', '#/guests/web', '#/nodes/alpha', '#/volumes'];
 const untilCluster = (is) => until(`the cluster has ${is}`, async () => is(await ask('GET', '/v1/cluster')));
 
 let browser = null;
+/** @type {number[]} */
 const frozen = [];
 /** @type {(pid: number) => void} */
 function freeze(pid) {
@@ -37,7 +38,7 @@ try {
   const [overview, , vm, node] = tabs;
 
   const { items: pools } = await ask('GET', '/v1/pools');
-  await ask('POST', '/v1/volumes', { name: 'data', pool: pools.find((pool) => pool.kind === 'local').id, node: 'bravo', size_bytes: 2 ** 20 });
+  await ask('POST', '/v1/volumes', { name: 'data', pool: pools.find((/** @type {{ kind: string }} */ pool) => pool.kind === 'local').id, node: 'bravo', size_bytes: 2 ** 20 });
   const small = { memory_bytes: 2 ** 26, boot: { cmdline: 'heartbeat=1000' } };
   await ask('POST', '/v1/guests', { ...small, name: 'mail', node: 'charlie' });
   await ask('POST', '/v1/guests', { ...small, name: 'web', node: 'bravo', failover: { restart: {} } });
@@ -72,7 +73,7 @@ try {
   const errors = messages.filter((line) => !/\/(history|rebalance)$/.test(line));
   check('nothing on the console', !errors.length, errors.slice(0, 3).join(' / '));
 } catch (error) {
-  check('the script completes', false, error.stack);
+  check('the script completes', false, /** @type {Error} */ (error).stack);
 } finally {
   thaw();
   await browser?.close();

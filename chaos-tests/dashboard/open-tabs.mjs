@@ -13,7 +13,7 @@ const CONTEXT = 160;
 /** The text of a view, without its charts and ages. @type {(page: Page) => Promise<string>} */
 async function content(page) {
   const text = await page.evaluate(() => [...document.querySelectorAll('.history')]
-    .reduce((rest, chart) => rest.replace(/** @type {HTMLElement} */ (chart).innerText, ''), document.querySelector('main').innerText));
+    .reduce((rest, chart) => rest.replace(/** @type {HTMLElement} */ (chart).innerText, ''), /** @type {HTMLElement} */ (document.querySelector('main')).innerText));
   return text.replace(/\s+/g, ' ').replace(/just now|(\d[\d.]* (ms|s|min|h)\b ?)+(ago)?/g, 'AGE');
 }
 
@@ -43,15 +43,18 @@ export async function openTabs(browser, address, views) {
     return page;
   }
   const fresh = await open(address);
+  /** @type {import('playwright-core').Page[]} */
   const tabs = [];
   for (const hash of views) tabs.push(await open(address.split('#')[0] + hash));
 
   /** @type {(when: string) => Promise<boolean>} */
   async function compare(when) {
     await fresh.reload();
+    /** @type {string[]} */
     const differences = [];
     for (const [index, hash] of views.entries()) {
       await fresh.evaluate((to) => (location.hash = to), hash);
+      /** @type {string[]} */
       let texts = [];
       await until('the tabs agree', async () => {
         texts = await Promise.all([tabs[index], fresh].map(content));
