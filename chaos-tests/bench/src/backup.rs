@@ -221,7 +221,7 @@ fn disk(path: &Path, mib: usize) -> Result<(), BenchError> {
     let mut file = File::create(path).map_err(failed("create a disk"))?;
     let (mut random, mut part) = (0x9e37_79b9_7f4a_7c15_u64, vec![0; 1 << 20]);
     for _ in 0..mib {
-        for word in part.chunks_exact_mut(8) {
+        for word in part.as_chunks_mut::<8>().0 {
             // xorshift64 (Marsaglia, 2003).
             random ^= random << 13;
             random ^= random >> 7;

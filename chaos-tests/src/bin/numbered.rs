@@ -148,7 +148,7 @@ fn failing_both(stream: &TcpStream, result: io::Result<()>) -> io::Result<()> {
 fn record(number: u64) -> [u8; RECORD_BYTES] {
     let mut bytes = [0; RECORD_BYTES];
     let mut word = number;
-    for piece in bytes.chunks_exact_mut(8) {
+    for piece in bytes.as_chunks_mut::<8>().0 {
         piece.copy_from_slice(&word.to_le_bytes());
         // The multiplier and the increment of Knuth's MMIX generator.
         word = word

@@ -122,8 +122,10 @@ impl ReplicaConfig {
             removed_leader_step_down: StepDownPolicy::After(election_max),
             // `Silence` does this, with more patience.
             quorum_loss_probe_interval: None,
+            // See `heartbeats`.
+            enable_tick: false,
             enable_pre_vote: Some(true),
-            backoff: "20ms 40ms 80ms ...400ms".into(),
+            backoff: Some("20ms 40ms 80ms ...400ms".into()),
             allow_log_reversion: Some(false),
             // The applied state is not on disk after a restart, so a restarted leader must be
             // elected again.

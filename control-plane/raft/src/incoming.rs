@@ -9,8 +9,7 @@ use godwit_proto::raft::{
     TransferRequest, VoteReply, VoteRequest,
 };
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, TransferLeaderError, TransferLeaderRequest,
-    VoteResponse,
+    AppendEntriesRequest, AppendError, TransferLeaderError, TransferLeaderRequest, VoteResponse,
 };
 use tokio::sync::{Mutex, oneshot};
 use tokio::time::timeout;
@@ -85,12 +84,12 @@ impl Incoming {
                 })
             }
             RaftCall::Vote(request) => {
-                let response = raft.vote(vote_request(&request)).await?;
+                let response = raft.vote(self.vote_request(&request)).await?;
                 RaftReply::Vote(vote_reply(&response))
             }
             RaftCall::PreVote(request) => {
                 self.reported.note(&request, self.store.vote());
-                let response = raft.pre_vote(vote_request(&request)).await?;
+                let response = raft.pre_vote(self.vote_request(&request)).await?;
                 RaftReply::Vote(vote_reply(&response))
             }
             RaftCall::Snapshot(piece) => {
@@ -101,6 +100,17 @@ impl Incoming {
                 RaftReply::Fetch(Box::new(self.served.answer(request).await?))
             }
         })
+    }
+
+    fn vote_request(&self, request: &VoteRequest) -> openraft::raft::VoteRequest<TypeConfig> {
+        // The message does not name the leader that requested the transfer. Assuming this replica's leader only ends
+        // that leader's lease early, and no read relies on a lease.
+        let transfer_from = self.store.vote().filter(|_| request.transfer);
+        openraft::raft::VoteRequest {
+            vote: vote(request.vote),
+            last_log_id: request.last.map(log_id),
+            leadership_transfer_from: transfer_from.map(vote),
+        }
     }
 
     /// Answers a heartbeat. A leader that hears from no follower steps back, and a disk that is
@@ -227,6 +237,8 @@ pub(super) async fn append(
         let entry = types::entry(logged).map_err(|error| unreadable(error.to_string()))?;
         entries.push(entry);
     }
+    let last = entries.last().map(|entry| entry.log_id);
+    let last = last.or(request.previous.map(log_id));
     let response = raft
         .append_entries(AppendEntriesRequest {
             vote: vote(request.vote),
@@ -236,21 +248,11 @@ pub(super) async fn append(
         })
         .await?;
     Ok(match response {
-        AppendEntriesResponse::Success => AppendReply::Stored,
-        AppendEntriesResponse::PartialSuccess(upto) => {
-            AppendReply::StoredUpTo(upto.as_ref().map(log_id_record))
-        }
-        AppendEntriesResponse::Conflict => AppendReply::Conflict,
-        AppendEntriesResponse::HigherVote(found) => AppendReply::HigherVote(vote_record(&found)),
+        Ok(stored) if stored == last => AppendReply::Stored,
+        Ok(stored) => AppendReply::StoredUpTo(stored.as_ref().map(log_id_record)),
+        Err(AppendError::Conflict { log_id: _, hint: _ }) => AppendReply::Conflict,
+        Err(AppendError::HigherVote(found)) => AppendReply::HigherVote(vote_record(&found)),
     })
-}
-
-fn vote_request(request: &VoteRequest) -> openraft::raft::VoteRequest<TypeConfig> {
-    openraft::raft::VoteRequest {
-        vote: vote(request.vote),
-        last_log_id: request.last.map(log_id),
-        leadership_transfer: request.transfer,
-    }
 }
 
 fn vote_reply(response: &VoteResponse<TypeConfig>) -> VoteReply {

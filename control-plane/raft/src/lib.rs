@@ -28,7 +28,7 @@
 //! The files are layered. Each imports only from files listed before it:
 //!
 //! 1. Types, storage and transport: `pace`, `types`, `log`, `state_machine`, `link`, `error`.
-//! 2. Configuration and status: `config`, `role`, `timers`.
+//! 2. Configuration and status: `config`, `role`, `heartbeats`.
 //! 3. Outgoing requests: `silence`, `notices`, `outgoing`.
 //! 4. Incoming requests: `senders`, `fetch_server`, `incoming`.
 //! 5. Catch-up outside of the Raft group, or without a store: `fetching`, `read_ahead`.
@@ -40,6 +40,7 @@ mod config;
 mod error;
 mod fetch_server;
 mod fetching;
+mod heartbeats;
 mod higher_vote;
 mod incoming;
 mod link;
@@ -58,7 +59,6 @@ mod state_machine;
 pub mod store;
 #[cfg(test)]
 mod tests;
-mod timers;
 mod types;
 
 pub use godwit_proto::raft::Member;

@@ -16,8 +16,8 @@ use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
-    TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderError,
+    TransferLeaderRequest, TransferLeaderResponse, VoteResponse,
 };
 use tokio::sync::watch;
 
@@ -190,7 +190,7 @@ impl ReplicaClient {
         let call = wrap(VoteRequest {
             vote: vote_record(&request.vote),
             last: request.last_log_id.as_ref().map(log_id_record),
-            transfer: request.leadership_transfer,
+            transfer: request.leadership_transfer_from.is_some(),
         });
         match self.call(call, paced(option.hard_ttl())).await {
             Ok(RaftReply::Vote(reply)) => Ok(VoteResponse {
@@ -252,7 +252,7 @@ pub(super) fn pieces<'a>(
     })
 }
 
-type Appended = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
+type Appended = Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>;
 
 impl RaftNetworkV2<TypeConfig> for ReplicaClient {
     type SnapshotData = Image;
@@ -261,7 +261,7 @@ impl RaftNetworkV2<TypeConfig> for ReplicaClient {
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> Appended {
         let within = match request.entries.is_empty() {
             true if self.network.silence.holds_back() => return Err(CallError::HeldBack.into_rpc()),
             true => paced(option.hard_ttl()),
@@ -269,8 +269,8 @@ impl RaftNetworkV2<TypeConfig> for ReplicaClient {
         };
         let leader = vote_record(&request.vote);
         let previous = request.prev_log_id.as_ref().map(log_id_record);
-        let last = request.entries.last().map(|entry| entry.log_id.index);
-        let last = last.or(previous.map(|id| id.index));
+        let last = request.entries.last().map(|entry| entry.log_id);
+        let last = last.or(request.prev_log_id);
         let call = RaftCall::Append(AppendRequest {
             vote: leader,
             previous,
@@ -285,18 +285,23 @@ impl RaftNetworkV2<TypeConfig> for ReplicaClient {
                 tracing::error!(node = %self.to.id, "a member has lost its log and must join again as a new node");
                 Err(CallError::Lost.into_rpc())
             }
-            Ok(RaftReply::Append(reply)) => Ok(match reply {
-                AppendReply::Stored => {
-                    let stored = &self.network.stored;
-                    last.inspect(|last| stored.note(self.to.id, leader, *last));
-                    AppendEntriesResponse::Success
-                }
-                AppendReply::StoredUpTo(upto) => {
-                    AppendEntriesResponse::PartialSuccess(upto.map(log_id))
-                }
-                AppendReply::Conflict => AppendEntriesResponse::Conflict,
-                AppendReply::HigherVote(found) => AppendEntriesResponse::HigherVote(vote(found)),
-            }),
+            Ok(RaftReply::Append(AppendReply::Conflict))
+                if let Some(log_id) = request.prev_log_id =>
+            {
+                Ok(Err(AppendError::Conflict { log_id, hint: None }))
+            }
+            Ok(RaftReply::Append(AppendReply::Stored)) => {
+                last.inspect(|last| self.network.stored.note(self.to.id, leader, last.index));
+                Ok(Ok(last))
+            }
+            Ok(RaftReply::Append(AppendReply::StoredUpTo(upto)))
+                if (request.prev_log_id..=last).contains(&upto.map(log_id)) =>
+            {
+                Ok(Ok(upto.map(log_id)))
+            }
+            Ok(RaftReply::Append(AppendReply::HigherVote(found))) => {
+                Ok(Err(AppendError::HigherVote(vote(found))))
+            }
             Ok(_) => Err(CallError::Mismatch.into_rpc()),
             Err(error) => Err(error.into_rpc()),
         }

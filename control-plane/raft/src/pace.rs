@@ -48,8 +48,7 @@ pub(super) fn paced(nominal: Duration) -> Duration {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PacedInstant {
     at: Instant,
-    /// The factor when it was read. openraft computes its next tick as `start + (now - start)`, rounded up, which must
-    /// not use two different factors.
+    /// The factor when it was read. Otherwise `start + (now - start)` could use two different factors.
     factor: u32,
 }
 
@@ -65,6 +64,16 @@ impl openraft_rt::Instant for PacedInstant {
             at: Instant::now(),
             factor: factor(),
         }
+    }
+
+    fn checked_add(&self, nominal: Duration) -> Option<Self> {
+        let at = self.at.checked_add(nominal.checked_mul(self.factor)?)?;
+        Some(Self { at, ..*self })
+    }
+
+    fn checked_sub(&self, nominal: Duration) -> Option<Self> {
+        let at = self.at.checked_sub(nominal.checked_mul(self.factor)?)?;
+        Some(Self { at, ..*self })
     }
 }
 
@@ -197,7 +206,7 @@ mod tests {
     use crate::Timing;
 
     #[test]
-    fn a_tick_is_computed_correctly_when_the_factor_has_changed() {
+    fn a_deadline_is_computed_correctly_when_the_factor_has_changed() {
         let start = PacedInstant {
             at: Instant::now(),
             factor: 1,

@@ -29,6 +29,7 @@ use super::error::{
 };
 use super::fetch_server::Served;
 use super::fetching::{self, FetchError};
+use super::heartbeats;
 use super::incoming::Incoming;
 use super::link::{self, PeerLink};
 use super::log::Log;
@@ -40,7 +41,6 @@ use super::role::Role;
 use super::senders::Senders;
 use super::silence::Silence;
 use super::state_machine::{Engine, ReplicatedState, Shared};
-use super::timers;
 use super::types::{Address, Peer, TypeConfig};
 use crate::store::{Command, Store, StoreConfig, StoreError};
 
@@ -148,8 +148,7 @@ impl Replica {
         let raft = Engine::new(me, library_config, network.clone(), log, machine).await;
         let raft = raft.map_err(|error| OpenError::Content(error.to_string()))?;
         role.send_replace(Role::of(&raft.metrics().borrow_watched()));
-        tokio::spawn(timers::run(
-            config.node,
+        tokio::spawn(heartbeats::run(
             raft.clone(),
             role.subscribe(),
             config.timing,
@@ -191,9 +190,10 @@ impl Replica {
             Err(RaftError::APIError(LibraryInitializeError::NotAllowed(_))) => {
                 Err(InitializeError::Exists)
             }
-            Err(RaftError::APIError(LibraryInitializeError::NotInMembers(_))) => {
-                Err(InitializeError::OtherNode(self.inner.node))
-            }
+            Err(RaftError::APIError(
+                LibraryInitializeError::NotInMembers(_)
+                | LibraryInitializeError::InvalidMembership(_),
+            )) => Err(InitializeError::OtherNode(self.inner.node)),
             Err(RaftError::Fatal(fatal)) => Err(Stopped::from(fatal).into()),
         }
     }

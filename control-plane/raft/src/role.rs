@@ -76,7 +76,10 @@ impl Role {
             am_leader: is_running && metrics.state == ServerState::Leader,
             leader,
             voters: membership.voter_ids().map(|peer| peer.0).collect(),
-            learners: membership.learner_ids().map(|peer| peer.0).collect(),
+            learners: membership
+                .non_write_voter_ids()
+                .map(|peer| peer.0)
+                .collect(),
             members,
             members_since: metrics.membership_config.log_id().map(|id| id.index),
             becoming: becoming(membership.get_joint_config()),

@@ -73,6 +73,7 @@ async fn serve(server: &'static Server) -> Outcome<()> {
 fn tls() -> Outcome<(TlsAcceptor, String)> {
     let own = rcgen::generate_simple_self_signed(["localhost".to_owned()])?;
     let key = PrivatePkcs8KeyDer::from(own.signing_key.serialize_der());
+    #[expect(deprecated, reason = "decision 5")]
     let ring = Arc::new(rustls::crypto::ring::default_provider());
     let mut config = rustls::ServerConfig::builder_with_provider(ring)
         .with_safe_default_protocol_versions()?

@@ -195,7 +195,9 @@ impl PageDecoder {
         digests.clear();
         if batch.header.kind != BatchKind::Direct {
             let seed = self.digests.seed();
-            let all = parts.iter().flat_map(|part| part.chunks_exact(PAGE_BYTES));
+            let all = parts
+                .iter()
+                .flat_map(|part| part.as_chunks::<PAGE_BYTES>().0.iter());
             digests.extend(all.map(|page| seed.digest(page)));
         }
         let checked = self.check(batch, &digests);
@@ -233,7 +235,7 @@ impl PageDecoder {
 fn apply_deltas(batch: &Batch<'_>, block: &mut [u8]) -> Result<(), ApplyError> {
     let mut payload = batch.payload.contiguous();
     let pages = batch.header.pages;
-    for (page, bytes) in pages_of(batch.runs).zip(block.chunks_exact_mut(PAGE_BYTES)) {
+    for (page, bytes) in pages_of(batch.runs).zip(block.as_chunks_mut::<PAGE_BYTES>().0) {
         let length = varint::take(&mut payload).and_then(|length| usize::try_from(length).ok());
         let parts = length.and_then(|length| payload.split_at_checked(length));
         let (delta, rest) = parts.ok_or(ApplyError::DeltaLength { pages })?;

@@ -371,7 +371,7 @@ impl PageEncoder {
 
     fn encode_view(&mut self, first: u64, view: &Bytes, out: &mut Output) {
         let mut direct = Pending::default();
-        for (page, bytes) in (first..).zip(view.chunks_exact(PAGE_BYTES)) {
+        for (page, bytes) in (first..).zip(view.as_chunks::<PAGE_BYTES>().0) {
             match is_zero(bytes) {
                 true => self.add_zeros((page, 1), out),
                 false => direct.add_run((page, 1)),
@@ -385,12 +385,14 @@ impl PageEncoder {
     fn encode_copy(&mut self, first: u64, bytes: &Bytes, out: &mut Output) {
         let mut fates = std::mem::take(&mut self.fates);
         fates.clear();
-        for (page, bytes) in (first..).zip(bytes.chunks_exact(PAGE_BYTES)) {
+        for (page, bytes) in (first..).zip(bytes.as_chunks::<PAGE_BYTES>().0) {
             let fate = self.fate(page, bytes, out);
             fates.push(fate);
         }
         if !self.send_whole(first, bytes, &fates, out) {
-            for ((page, bytes), fate) in (first..).zip(bytes.chunks_exact(PAGE_BYTES)).zip(&fates) {
+            for ((page, bytes), fate) in
+                (first..).zip(bytes.as_chunks::<PAGE_BYTES>().0).zip(&fates)
+            {
                 let (pending, digest) = match *fate {
                     Fate::Done => continue,
                     Fate::Compress(digest) => (&mut self.compress, digest),

@@ -6,10 +6,12 @@ const BLOCK_BYTES: usize = 64;
 /// Whether all of `bytes` are zero. Stops at the first cache line that is not.
 #[must_use]
 pub fn is_zero(bytes: &[u8]) -> bool {
-    let mut blocks = bytes.chunks_exact(BLOCK_BYTES);
+    let (blocks, rest) = bytes.as_chunks::<BLOCK_BYTES>();
     // An OR over a block of fixed length becomes vector instructions; a search for a byte does not.
-    blocks.all(|block| block.iter().fold(0, |or, &byte| or | byte) == 0)
-        && blocks.remainder().iter().all(|&byte| byte == 0)
+    blocks
+        .iter()
+        .all(|block| block.iter().fold(0, |or, &byte| or | byte) == 0)
+        && rest.iter().all(|&byte| byte == 0)
 }
 
 #[cfg(test)]

@@ -62,7 +62,7 @@ pub(super) fn note(memory: &dyn GuestMemory, table: &DigestTable) -> Result<(), 
         }
         for part in reads(run) {
             let bytes = digester.read(memory, part)?;
-            for (page, content) in (part.first..).zip(bytes.chunks_exact(PAGE_BYTES)) {
+            for (page, content) in (part.first..).zip(bytes.as_chunks::<PAGE_BYTES>().0) {
                 if !is_zero(content) {
                     table.note(page, seed.digest(content));
                 }

@@ -107,10 +107,8 @@ fn check_retry(world: &World) {
 fn inject_everywhere(setup: &Setup) {
     let undisturbed = setup.run();
     assert_eq!(undisturbed.outcome, Some(Outcome::Completed));
-    let steps = undisturbed.trace.len();
     let mut retried = BTreeSet::new();
-    for step in 0..steps {
-        let name = undisturbed.trace[step];
+    for (step, &name) in undisturbed.trace.iter().enumerate() {
         if name.ends_with("batch") && step % BATCHES_BETWEEN_FAULTS != 0 {
             continue;
         }

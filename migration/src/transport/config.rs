@@ -353,6 +353,7 @@ fn cubic_for_messages() -> Arc<CubicConfig> {
 }
 
 /// ring's algorithms, with the fastest cipher first.
+#[expect(deprecated, reason = "decision 5")]
 pub(super) fn provider() -> Arc<CryptoProvider> {
     Arc::new(CryptoProvider {
         cipher_suites: vec![

@@ -62,16 +62,15 @@ pub(crate) fn open(path: &Path) -> Result<File, ImportError> {
 
 /// Returns whether the file has no writer.
 fn lock(file: &File) -> io::Result<bool> {
-    let fd = file.as_raw_fd();
     // Locking before looking means that a QEMU that starts at the same time sees this process, or is seen by it.
     for byte in [VIRTLOCKD, HAS_READ, DENIES_WRITE, DENIES_RESIZE] {
-        match fcntl(fd, FcntlArg::F_OFD_SETLK(&range(libc::F_RDLCK, byte))) {
+        match fcntl(file, FcntlArg::F_OFD_SETLK(&range(libc::F_RDLCK, byte))) {
             Err(Errno::EAGAIN | Errno::EACCES) => return Ok(false),
             locked => locked?,
         };
     }
     let mut other = range(libc::F_WRLCK, HAS_WRITE);
-    fcntl(fd, FcntlArg::F_OFD_GETLK(&mut other))?;
+    fcntl(file, FcntlArg::F_OFD_GETLK(&mut other))?;
     // A shared lock on the whole file is that of a reader, such as a Godwit VM with a read-only disk.
     if i32::from(other.l_type) != libc::F_UNLCK && other.l_len != 0 {
         return Ok(false);

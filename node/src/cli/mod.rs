@@ -131,14 +131,12 @@ enum Snapshot {
 }
 
 /// Parses the command line and runs the command.
-#[must_use]
 pub fn main() -> ExitCode {
     main_beside(|_| {})
 }
 
 /// As [`main`], for a program that adds code of its own to guest processes: each calls `beside` once, before it has a
 /// guest.
-#[must_use]
 pub fn main_beside(beside: fn(&Arc<GuestSlot>)) -> ExitCode {
     let command = processes::replica_server::ReplicaServer::of_process()
         .map_or_else(|| help::unused_options::parse().command, Command::Replica);

@@ -42,7 +42,6 @@ impl ProbeProcess {
     }
 
     /// The main function of the process.
-    #[must_use]
     pub fn main() -> ExitCode {
         while let Some([file, pipe]) = receive(io::stdin().as_fd()) {
             // Without a thread, the daemon finds the pipe closed.

@@ -72,7 +72,7 @@ fn bind() -> UdpSocket {
 fn forward(socket: &UdpSocket, target: SocketAddr, allowance: &AtomicUsize, is_over: &AtomicBool) {
     let passes = |length| {
         let spend = |left: usize| (left > 0).then_some(left.saturating_sub(length));
-        let before = allowance.fetch_update(Ordering::SeqCst, Ordering::SeqCst, spend);
+        let before = allowance.try_update(Ordering::SeqCst, Ordering::SeqCst, spend);
         before.is_ok()
     };
     // The next datagram; `None` when the relay is over.

@@ -53,7 +53,7 @@ pub fn uefi_disk_and_firmware(dir: &Path) -> Option<String> {
 
 /// The UUID in the line that this firmware prints.
 pub fn printed_uuid(line: &str) -> String {
-    let pairs = line.as_bytes()[1..].chunks_exact(2);
+    let pairs = line.as_bytes()[1..].as_chunks::<2>().0.iter();
     let bytes: Vec<_> = pairs
         .map(|pair| (pair[0] - b'a') << 4 | (pair[1] - b'a'))
         .collect();

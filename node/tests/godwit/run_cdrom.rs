@@ -75,7 +75,7 @@ impl Viewer {
                 let head: [u8; 12] = self.read();
                 let side = |at| u64::from(u16::from_be_bytes([head[at], head[at + 1]]));
                 let pixels = self.skip(side(4) * side(6) * 4);
-                let pixels = pixels.chunks_exact(4);
+                let pixels = pixels.as_chunks::<4>().0.iter();
                 pixels.filter(|pixel| pixel[..3] == colour).count()
             })
             .sum()

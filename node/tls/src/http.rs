@@ -19,7 +19,7 @@ use crate::Verifier;
 /// A client with these settings, of which those for TLS are ignored.
 #[must_use]
 pub fn http_agent(config: Config, verifier: Verifier) -> Agent {
-    let tls = ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into())
+    let tls = ClientConfig::builder_with_provider(crate::crypto_provider().into())
         .with_safe_default_protocol_versions()
         .expect("the provider supports the default versions")
         .dangerous()

@@ -101,7 +101,7 @@ fn any_other_certificate_follows_the_web_pki_rules() {
 fn an_https_server_must_have_the_key_of_the_trusted_certificate() {
     let (certificate, key) = self_signed(|_| {});
     for (key, expected) in [(key, Some(204)), (KeyPair::generate().unwrap(), None)] {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(crate::crypto_provider());
         let key = PrivateKeyDer::try_from(key.serialize_der()).unwrap();
         let key = provider.key_provider.load_private_key(key).unwrap();
         let pair = SingleCertAndKey::from(CertifiedKey::new(vec![certificate.clone()], key));

@@ -30,7 +30,7 @@ impl Verifier {
         Self {
             trusted,
             roots,
-            algorithms: crypto::ring::default_provider().signature_verification_algorithms,
+            algorithms: crate::crypto_provider().signature_verification_algorithms,
         }
     }
 

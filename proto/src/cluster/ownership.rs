@@ -118,7 +118,7 @@ impl Ownership {
             Owner::Node { node, .. } => (Some(node), None),
             Owner::Moving(handoff) => (
                 Some(handoff.source),
-                Some(handoff.target).filter(|_| !handoff.is_in_place()),
+                (!handoff.is_in_place()).then_some(handoff.target),
             ),
         };
         first.into_iter().chain(second)

@@ -180,7 +180,7 @@ fn piece(entry: &[u8]) -> Vec<u16> {
     let places = [1..11, 14..26, 28..32];
     let bytes = places.into_iter().flat_map(|place| &entry[place]);
     let bytes: Vec<u8> = bytes.copied().collect();
-    let characters = bytes.chunks_exact(2).map(|pair| le16(pair, 0));
+    let characters = bytes.as_chunks::<2>().0.iter().map(|pair| le16(pair, 0));
     characters.take_while(|character| *character != 0).collect()
 }
 
@@ -225,7 +225,7 @@ impl Tree for Fat<'_> {
         let bytes = self.folder(folder.id)?;
         let mut entries = Vec::new();
         let mut long_name: Vec<Vec<u16>> = Vec::new();
-        for entry in bytes.chunks_exact(32) {
+        for entry in bytes.as_chunks::<32>().0 {
             match (entry[0], entry[11]) {
                 (0, _) => break,
                 (0xe5, _) => long_name.clear(),

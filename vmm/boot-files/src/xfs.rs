@@ -183,7 +183,7 @@ impl<'a> Xfs<'a> {
             }
             // All keys come first, then as many pointers, with room for as many as fit.
             let room = node.len() / 16;
-            let keys = node.chunks_exact(8).take(count.min(room));
+            let keys = node.as_chunks::<8>().0.iter().take(count.min(room));
             let mut chosen = 0;
             for (index, key) in keys.enumerate() {
                 let key = be64(key, 0);
@@ -294,7 +294,7 @@ impl<'a> Xfs<'a> {
 /// Looks for `at` among extents in their order; the list ends where `next` begins.
 fn run_in(extents: &[u8], count: usize, at: u64, next: u64) -> Run {
     let mut next = next;
-    for extent in extents.chunks_exact(EXTENT_SIZE).take(count) {
+    for extent in extents.as_chunks::<EXTENT_SIZE>().0.iter().take(count) {
         let (high, low_half) = (be64(extent, 0), be64(extent, 8));
         // 1 bit for reserved space, 54 for the place in the file, 52 for the block, 21 for the length.
         let first = low(high >> 9, 54);

@@ -243,13 +243,12 @@ fn write_brand(table: &mut Table, brand: String) {
     bytes.resize(BRAND_LEN, 0);
     bytes[BRAND_LEN - 1] = 0;
     let words: Vec<u32> = bytes
-        .chunks_exact(4)
-        .map(|word| u32::from_le_bytes([word[0], word[1], word[2], word[3]]))
+        .as_chunks::<4>()
+        .0
+        .iter()
+        .map(|word| u32::from_le_bytes(*word))
         .collect();
-    for (leaf, registers) in (leaf::BRAND..).zip(words.chunks_exact(4)) {
-        table.set(
-            leaf,
-            [registers[0], registers[1], registers[2], registers[3]],
-        );
+    for (leaf, registers) in (leaf::BRAND..).zip(words.as_chunks::<4>().0) {
+        table.set(leaf, *registers);
     }
 }

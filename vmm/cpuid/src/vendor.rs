@@ -33,12 +33,8 @@ impl Vendor {
 
     /// Sets the vendor of `table`.
     pub(super) fn write(self, table: &mut Table) {
-        let mut words = self.name().as_bytes().chunks_exact(4).map(|word| {
-            u32::from_le_bytes(
-                word.try_into()
-                    .expect("names have three times four letters"),
-            )
-        });
+        let (words, _) = self.name().as_bytes().as_chunks();
+        let mut words = words.iter().copied().map(u32::from_le_bytes);
         if let Some(leaf) = table.get_mut(0, 0) {
             for register in [&mut leaf.ebx, &mut leaf.edx, &mut leaf.ecx] {
                 *register = words.next().unwrap_or_default();

@@ -360,7 +360,7 @@ impl LocalApic {
     /// `kvm_lapic_state`: the page of registers.
     pub(super) fn save(&self, tsc: &Tsc) -> [u8; 1024] {
         let mut page = [0; 1024];
-        for (register, bytes) in page.chunks_exact_mut(16).enumerate() {
+        for (register, bytes) in page.as_chunks_mut::<16>().0.iter_mut().enumerate() {
             let value = match register {
                 // KVM uses this format for the x2APIC too, unless told otherwise.
                 ID => (self.id as u32) << 24,
@@ -376,7 +376,7 @@ impl LocalApic {
 
     /// Restores a page of registers. In TSC-deadline mode the timer's deadline is not part of it, but an MSR.
     pub(super) fn restore(&mut self, page: &[u8; 1024], tsc: &Tsc, machine: &Machine) {
-        for (register, bytes) in self.registers.iter_mut().zip(page.chunks_exact(16)) {
+        for (register, bytes) in self.registers.iter_mut().zip(page.as_chunks::<16>().0) {
             *register = u32::from_le_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]);
         }
         let set = |from: usize, registers: &[u32; REGISTERS]| {

@@ -320,7 +320,11 @@ impl Cpu {
 
 pub(super) extern "sysv64" fn fxsave(cpu: &mut Cpu, op: &Op) -> Flow {
     let mut buffer = cpu.image();
-    for (xmm, place) in cpu.xmm.iter().zip(buffer.0[XMM_AT..].chunks_exact_mut(16)) {
+    for (xmm, place) in cpu
+        .xmm
+        .iter()
+        .zip(buffer.0[XMM_AT..].as_chunks_mut::<16>().0)
+    {
         place.copy_from_slice(&xmm.to_le_bytes());
     }
     tri!(cpu.store_bytes(cpu.address(op), &buffer.0[..]));
@@ -334,8 +338,12 @@ pub(super) extern "sysv64" fn fxrstor(cpu: &mut Cpu, op: &Op) -> Flow {
         let _ = cpu.raise::<()>(13, Some(0));
         return Flow::Fault;
     }
-    for (xmm, place) in cpu.xmm.iter_mut().zip(buffer.0[XMM_AT..].chunks_exact(16)) {
-        *xmm = u128::from_le_bytes(place.try_into().expect("pieces of 16 bytes"));
+    for (xmm, place) in cpu
+        .xmm
+        .iter_mut()
+        .zip(buffer.0[XMM_AT..].as_chunks::<16>().0)
+    {
+        *xmm = u128::from_le_bytes(*place);
     }
     cpu.take_image(&mut buffer);
     Flow::Next

@@ -139,7 +139,9 @@ impl Interrupts {
         bytes[8..12].copy_from_slice(&chip.select.to_le_bytes());
         bytes[12..16].copy_from_slice(&chip.id.to_le_bytes());
         for (saved, entry) in bytes[IOAPIC_ENTRIES..]
-            .chunks_exact_mut(8)
+            .as_chunks_mut::<8>()
+            .0
+            .iter_mut()
             .zip(chip.entries)
         {
             saved.copy_from_slice(&entry.to_le_bytes());
@@ -154,9 +156,9 @@ impl Interrupts {
         for (entry, saved) in chip
             .entries
             .iter_mut()
-            .zip(bytes[IOAPIC_ENTRIES..].chunks_exact(8))
+            .zip(bytes[IOAPIC_ENTRIES..].as_chunks::<8>().0)
         {
-            *entry = u64::from_le_bytes(saved.try_into().expect("pieces of eight bytes"));
+            *entry = u64::from_le_bytes(*saved);
         }
         self.publish_level_vectors(&chip);
     }

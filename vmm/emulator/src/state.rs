@@ -263,7 +263,12 @@ impl Cpu {
     fn save_xsave(&self) -> Vec<u8> {
         let mut bytes = vec![0; XSAVE_BYTES];
         bytes[..512].copy_from_slice(&self.float.0);
-        for (saved, xmm) in bytes[XMM_AT..].chunks_exact_mut(16).zip(self.xmm) {
+        for (saved, xmm) in bytes[XMM_AT..]
+            .as_chunks_mut::<16>()
+            .0
+            .iter_mut()
+            .zip(self.xmm)
+        {
             saved.copy_from_slice(&xmm.to_le_bytes());
         }
         bytes[XSTATE_BV] = X87_AND_SSE as u8;
@@ -377,8 +382,8 @@ impl Cpu {
 
     fn restore_xsave(&mut self, bytes: &[u8]) {
         self.float.0.copy_from_slice(&bytes[..512]);
-        for (xmm, saved) in self.xmm.iter_mut().zip(bytes[XMM_AT..].chunks_exact(16)) {
-            *xmm = u128::from_le_bytes(saved.try_into().expect("pieces of 16 bytes"));
+        for (xmm, saved) in self.xmm.iter_mut().zip(bytes[XMM_AT..].as_chunks::<16>().0) {
+            *xmm = u128::from_le_bytes(*saved);
         }
         // Parts that are missing from the image have their power-on values.
         let in_use = bytes[XSTATE_BV];

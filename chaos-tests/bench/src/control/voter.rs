@@ -123,7 +123,7 @@ async fn answer(replica: &Replica, request: &Frame) -> Result<Vec<u8>, String> {
             learned.map(|()| Vec::new()).map_err(text)
         }
         wire::VOTERS => {
-            let ids = payload.chunks_exact(16);
+            let ids = payload.as_chunks::<16>().0.iter();
             let ids: BTreeSet<NodeId> = ids.flat_map(|id| split_id(id).map(|(id, _)| id)).collect();
             let changed = replica.set_voters(ids).await;
             changed.map(|()| Vec::new()).map_err(text)

@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 use godwit_proto::raft::{LogFiles, Marks, SnapshotHead, StoreIdentity, Vote};
 use godwit_proto::record::Record;
 use redb::{
-    ReadTransaction, ReadableDatabase, ReadableTableMetadata, Table, TableDefinition, TableError,
-    WriteTransaction,
+    ReadTransaction, ReadableDatabase, ReadableTable, ReadableTableMetadata, Table,
+    TableDefinition, TableError, WriteTransaction,
 };
 
 use super::StoreError;

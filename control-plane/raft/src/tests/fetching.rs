@@ -2,6 +2,7 @@
 
 use godwit_control_plane::state::State;
 use godwit_proto::raft::{FetchRequest, LogId, RaftCall, VoteRequest};
+use std::assert_matches;
 
 use super::hub::{Hub, eventually, member, networks, node, role_where, vote};
 use crate::HandleError;

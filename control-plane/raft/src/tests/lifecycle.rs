@@ -2,6 +2,7 @@
 
 use godwit_control_plane::state::State;
 use godwit_proto::cluster::Response;
+use std::assert_matches;
 use tokio::task::JoinSet;
 
 use super::hub::{

@@ -4,6 +4,7 @@ use super::hub::{
     Hub, entry, eventually, joins, leader_of, member, networks, node, others, removal, role_where,
 };
 use crate::{ChangeError, Member, ProposeError, Role};
+use std::assert_matches;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_learns_first_and_then_votes() {

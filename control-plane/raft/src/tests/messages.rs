@@ -1,5 +1,6 @@
 //! Tests of messages that no correct peer sends, and of messages that the network damages.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;

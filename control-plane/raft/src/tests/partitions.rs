@@ -1,5 +1,6 @@
 //! Tests with cut, lossy and slow links, and with leaders that are lost.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use tokio::task::JoinSet;

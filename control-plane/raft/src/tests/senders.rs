@@ -1,5 +1,6 @@
 //! Tests which peers are believed: a peer's claims about itself do not count.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use godwit_proto::raft::{

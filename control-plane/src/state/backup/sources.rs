@@ -259,7 +259,7 @@ impl State {
     pub fn pool_for_reading(&self, volume: &Volume, node: NodeId) -> Option<PoolId> {
         let pool = match (volume.node, volume.mirrored()) {
             (None, _) => volume.pool,
-            (Some(home), None) => Some(volume.pool).filter(|_| home == node)?,
+            (Some(home), None) => (home == node).then_some(volume.pool)?,
             (Some(_), Some(found)) => {
                 let replica = if volume.holder.is_some() {
                     found.on(node)

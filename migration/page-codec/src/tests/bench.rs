@@ -159,7 +159,7 @@ fn print_bytes_of_small_changes() {
                     .encode(&memory, [(0, HOT_PAGES)], round, &mut out)
                     .unwrap();
                 (seconds, wire_bytes) = (start.elapsed().as_secs_f64(), out.len());
-                for page in memory.0.chunks_exact_mut(PAGE_BYTES) {
+                for page in memory.0.as_chunks_mut::<PAGE_BYTES>().0 {
                     let at = random.below(500) as usize * 8;
                     page[at..at + 8].copy_from_slice(&random.next().to_le_bytes());
                 }

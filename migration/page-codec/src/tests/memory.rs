@@ -68,7 +68,7 @@ impl GuestMemory for FakeMemory {
             .get(first as usize..first as usize + count)
             .ok_or("outside")?;
         self.reads.fetch_add(count as u64, Ordering::Relaxed);
-        for (page, bytes) in found.iter().zip(bytes.chunks_exact_mut(PAGE_BYTES)) {
+        for (page, bytes) in found.iter().zip(bytes.as_chunks_mut::<PAGE_BYTES>().0) {
             match page {
                 Some(page) => bytes.copy_from_slice(&page[..]),
                 None => bytes.fill(0),
@@ -88,7 +88,7 @@ impl GuestMemory for FakeMemory {
         let found = pages
             .get_mut(first as usize..first as usize + count)
             .ok_or("outside")?;
-        for (page, bytes) in found.iter_mut().zip(bytes.chunks_exact(PAGE_BYTES)) {
+        for (page, bytes) in found.iter_mut().zip(bytes.as_chunks::<PAGE_BYTES>().0) {
             page.get_or_insert_with(|| Box::new([0; PAGE_BYTES]))
                 .copy_from_slice(bytes);
         }

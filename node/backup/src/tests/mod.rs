@@ -155,7 +155,7 @@ fn io_error(operation: &'static str, path: &str, source: impl Into<std::io::Erro
 fn spend(budget: &AtomicUsize, amount: usize) -> bool {
     let rest = |left: usize| left.checked_sub(amount);
     budget
-        .fetch_update(Ordering::SeqCst, Ordering::SeqCst, rest)
+        .try_update(Ordering::SeqCst, Ordering::SeqCst, rest)
         .is_ok()
 }
 

@@ -54,7 +54,7 @@ impl DiskLeases {
     /// Supplies the controller whenever this node leads. Never returns.
     pub(crate) async fn run(self: Arc<Self>, leadership: Arc<Leadership>) {
         let (this, leadership) = (&self, &leadership);
-        for round in 0.. {
+        for round in (0..=usize::MAX).cycle() {
             next_poll(POLL_INTERVAL).await;
             let read = |guest| async move {
                 if let Some(reading) = this.read(guest, round).await {

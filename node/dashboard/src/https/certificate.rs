@@ -10,10 +10,10 @@ use std::time::Duration;
 use data_encoding::BASE64;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_system::encoding;
+use godwit_tls::crypto_provider;
 use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyPair};
 use ring::digest::{SHA256, digest};
 use rustls::ServerConfig;
-use rustls::crypto::ring::default_provider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::{ClientHello, ResolvesServerCert};
@@ -72,7 +72,7 @@ impl Certificate {
     }
 
     pub(super) fn into_tls(self: Arc<Self>) -> ServerConfig {
-        let mut config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
+        let mut config = ServerConfig::builder_with_provider(Arc::new(crypto_provider()))
             // By default, nginx before 1.23.4 does not offer TLS 1.3 to an upstream server.
             .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])
             .expect("ring supports both versions")
@@ -170,18 +170,16 @@ fn parse(
             "use a PEM file with a PKCS#8, PKCS#1 or SEC1 key",
         )
     })?;
-    CertifiedKey::from_der(certificates, private, &default_provider()).map_err(
-        |error| match error {
-            rustls::Error::InconsistentKeys(_) => invalid(
-                format!("the key in {key} does not belong to the first certificate in {chain}"),
-                "put the server's certificate first, followed by its issuers",
-            ),
-            error => invalid(
-                format!("cannot use {chain} with {key}: {error}"),
-                "use an X.509 v3 certificate with an RSA (2048 to 4096 bits), P-256 or P-384 key",
-            ),
-        },
-    )
+    CertifiedKey::from_der(certificates, private, &crypto_provider()).map_err(|error| match error {
+        rustls::Error::InconsistentKeys(_) => invalid(
+            format!("the key in {key} does not belong to the first certificate in {chain}"),
+            "put the server's certificate first, followed by its issuers",
+        ),
+        error => invalid(
+            format!("cannot use {chain} with {key}: {error}"),
+            "use an X.509 v3 certificate with an RSA (2048 to 4096 bits), P-256 or P-384 key",
+        ),
+    })
 }
 
 /// A certificate and its key. The first name is the node's.

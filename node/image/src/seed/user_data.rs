@@ -86,7 +86,9 @@ pub fn plain_text(data: &[u8]) -> Vec<u8> {
         _ => return data.to_vec(),
     };
     let units = data[2..]
-        .chunks_exact(2)
+        .as_chunks::<2>()
+        .0
+        .iter()
         .map(|pair| number([pair[0], pair[1]]));
     match char::decode_utf16(units).collect::<Result<String, _>>() {
         Ok(text) => text.into_bytes(),

@@ -37,6 +37,7 @@ pub enum VerifyError {
 
 /// The cryptography provider of all connections.
 #[must_use]
+#[expect(deprecated, reason = "decision 5")]
 pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }

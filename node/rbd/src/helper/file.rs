@@ -9,10 +9,10 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, UNIX_EPOCH};
 
-use fuser::consts::{FOPEN_DIRECT_IO, FUSE_ASYNC_DIO, FUSE_POSIX_LOCKS};
 use fuser::{
-    FileAttr, FileType, Filesystem, KernelConfig, ReplyAttr, ReplyData, ReplyEmpty, ReplyOpen,
-    ReplyWrite, Request, Session, SessionACL,
+    Config, Errno, FallocateFlags, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, INodeNo,
+    InitFlags, KernelConfig, LockOwner, LockType, OpenFlags, ReplyAttr, ReplyData, ReplyEmpty,
+    ReplyOpen, ReplyWrite, Request, Session, SessionACL, WriteFlags,
 };
 
 use super::ffi::{self, Image};
@@ -27,8 +27,6 @@ const MAX_WRITE_BYTES: u32 = 1 << 20;
 /// The largest discard that the virtio disk offers. librbd allocates a request for each object in the range.
 const MAX_ZERO_BYTES: u64 = 1 << 30;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// From linux/fuse.h. Kernels before 6.2 ignore it.
-const FOPEN_PARALLEL_DIRECT_WRITES: u32 = 1 << 6;
 
 type Job = Box<dyn FnOnce(&Volume) + Send>;
 
@@ -47,10 +45,15 @@ pub(super) fn serve(volume: Volume, device: OwnedFd) -> io::Result<()> {
         })
     });
     let workers = workers.collect::<io::Result<Vec<_>>>()?;
-    let mut session = Session::from_fd(VolumeFile { volume, jobs }, device, SessionACL::All);
-    match session.run() {
-        // The mount was destroyed while a request was being read.
-        Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
+    // The session drops its file, but the image must close only after the timeout below is armed.
+    let file = VolumeFile {
+        volume: volume.clone(),
+        jobs,
+    };
+    match Session::from_fd(file, device, SessionACL::All, Config::default()).and_then(Session::run)
+    {
+        // The mount was destroyed before its first request.
+        Err(error) if error.kind() == io::ErrorKind::NotConnected => {}
         ended => ended?,
     }
     log(DETACHED);
@@ -58,7 +61,7 @@ pub(super) fn serve(volume: Volume, device: OwnedFd) -> io::Result<()> {
         thread::sleep(CLOSE_TIMEOUT);
         ffi::exit(1);
     })?;
-    drop(session);
+    drop(volume);
     for worker in workers {
         let _ = worker.join();
     }
@@ -77,26 +80,26 @@ impl VolumeFile {
     }
 
     /// The number of bytes from `offset` to the end of the volume.
-    fn remaining(&self, offset: i64) -> u64 {
-        self.volume.options.size_bytes.saturating_sub(offset as u64)
+    fn remaining(&self, offset: u64) -> u64 {
+        self.volume.options.size_bytes.saturating_sub(offset)
     }
 }
 
 impl Filesystem for VolumeFile {
-    fn init(&mut self, _: &Request<'_>, config: &mut KernelConfig) -> Result<(), i32> {
+    fn init(&mut self, _: &Request, config: &mut KernelConfig) -> io::Result<()> {
         config
-            .add_capabilities(FUSE_POSIX_LOCKS | FUSE_ASYNC_DIO)
-            .map_err(|_| libc::ENOSYS)?;
+            .add_capabilities(InitFlags::FUSE_POSIX_LOCKS | InitFlags::FUSE_ASYNC_DIO)
+            .map_err(|_| io::ErrorKind::Unsupported)?;
         config
             .set_max_write(MAX_WRITE_BYTES)
-            .map_err(|_| libc::EINVAL)?;
+            .map_err(|_| io::ErrorKind::InvalidInput)?;
         config
             .set_max_background(2 * WORKERS)
-            .map_err(|_| libc::EINVAL)?;
+            .map_err(|_| io::ErrorKind::InvalidInput)?;
         Ok(())
     }
 
-    fn getattr(&mut self, _: &Request<'_>, ino: u64, _: Option<u64>, reply: ReplyAttr) {
+    fn getattr(&self, _: &Request, ino: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
         let size = self.volume.options.size_bytes;
         let attributes = FileAttr {
             ino,
@@ -118,19 +121,23 @@ impl Filesystem for VolumeFile {
         reply.attr(&Duration::from_hours(24), &attributes);
     }
 
-    fn open(&mut self, _: &Request<'_>, _: u64, _: i32, reply: ReplyOpen) {
-        reply.opened(0, FOPEN_DIRECT_IO | FOPEN_PARALLEL_DIRECT_WRITES);
+    fn open(&self, _: &Request, _: INodeNo, _: OpenFlags, _: bool, reply: ReplyOpen) {
+        // Kernels before 6.2 ignore the second flag.
+        reply.opened(
+            FileHandle(0),
+            FopenFlags::FOPEN_DIRECT_IO | FopenFlags::FOPEN_PARALLEL_DIRECT_WRITES,
+        );
     }
 
     fn read(
-        &mut self,
-        _: &Request<'_>,
-        _: u64,
-        _: u64,
-        offset: i64,
+        &self,
+        _: &Request,
+        _: INodeNo,
+        _: FileHandle,
+        offset: u64,
         size: u32,
-        _: i32,
-        _: Option<u64>,
+        _: OpenFlags,
+        _: Option<LockOwner>,
         reply: ReplyData,
     ) {
         let length = self.remaining(offset).min(size.into()) as usize;
@@ -138,7 +145,7 @@ impl Filesystem for VolumeFile {
             return reply.data(&[]);
         }
         self.submit(
-            move |volume| match volume.read(|image| image.read(offset as u64, length)) {
+            move |volume| match volume.read(|image| image.read(offset, length)) {
                 Ok(data) => reply.data(&data),
                 Err(error) => reply.error(errno(&error)),
             },
@@ -146,56 +153,56 @@ impl Filesystem for VolumeFile {
     }
 
     fn write(
-        &mut self,
-        _: &Request<'_>,
-        _: u64,
-        _: u64,
-        offset: i64,
+        &self,
+        _: &Request,
+        _: INodeNo,
+        _: FileHandle,
+        offset: u64,
         data: &[u8],
-        _: u32,
-        _: i32,
-        _: Option<u64>,
+        _: WriteFlags,
+        _: OpenFlags,
+        _: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
         if data.len() as u64 > self.remaining(offset) {
-            return reply.error(libc::EFBIG);
+            return reply.error(Errno::EFBIG);
         }
         let data = data.to_vec();
         self.submit(
-            move |volume| match volume.write(|image| image.write(offset as u64, &data)) {
+            move |volume| match volume.write(|image| image.write(offset, &data)) {
                 Ok(()) => reply.written(data.len() as u32),
                 Err(error) => reply.error(errno(&error)),
             },
         );
     }
 
-    fn fsync(&mut self, _: &Request<'_>, _: u64, _: u64, _: bool, reply: ReplyEmpty) {
+    fn fsync(&self, _: &Request, _: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
         self.submit(|volume| complete(reply, volume.read(Image::flush)));
     }
 
     fn fallocate(
-        &mut self,
-        _: &Request<'_>,
-        _: u64,
-        _: u64,
-        offset: i64,
-        length: i64,
-        mode: i32,
+        &self,
+        _: &Request,
+        _: INodeNo,
+        _: FileHandle,
+        offset: u64,
+        length: u64,
+        mode: FallocateFlags,
         reply: ReplyEmpty,
     ) {
         if !matches!(
-            mode & !libc::FALLOC_FL_KEEP_SIZE,
+            mode.bits() & !libc::FALLOC_FL_KEEP_SIZE,
             libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_ZERO_RANGE
         ) {
-            return reply.error(libc::EOPNOTSUPP);
+            return reply.error(Errno::EOPNOTSUPP);
         }
-        if length as u64 > self.remaining(offset).min(MAX_ZERO_BYTES) {
-            return reply.error(libc::EINVAL);
+        if length > self.remaining(offset).min(MAX_ZERO_BYTES) {
+            return reply.error(Errno::EINVAL);
         }
         self.submit(move |volume| {
             complete(
                 reply,
-                volume.write(|image| image.zero(offset as u64, length as usize)),
+                volume.write(|image| image.zero(offset, length as usize)),
             );
         });
     }
@@ -203,19 +210,19 @@ impl Filesystem for VolumeFile {
     /// The VM process unlocks its disks at a migration's handover. The reply does not wait for Ceph, which would add
     /// to the downtime.
     fn setlk(
-        &mut self,
-        _: &Request<'_>,
+        &self,
+        _: &Request,
+        _: INodeNo,
+        _: FileHandle,
+        _: LockOwner,
         _: u64,
         _: u64,
-        _: u64,
-        _: u64,
-        _: u64,
-        kind: i32,
+        kind: LockType,
         _: u32,
         _: bool,
         reply: ReplyEmpty,
     ) {
-        let is_claimed = kind != libc::F_UNLCK;
+        let is_claimed = kind != LockType::Unlock;
         self.volume.is_claimed.store(is_claimed, Ordering::Release);
         reply.ok();
         if !is_claimed {
@@ -232,9 +239,9 @@ fn complete(reply: ReplyEmpty, result: io::Result<()>) {
 }
 
 /// Other codes have a meaning in FUSE: after `ENOSYS`, for example, the kernel would skip all flushes.
-fn errno(error: &io::Error) -> i32 {
+fn errno(error: &io::Error) -> Errno {
     match error.raw_os_error() {
-        Some(code @ (libc::ENOSPC | libc::EDQUOT | libc::EROFS)) => code,
-        _ => libc::EIO,
+        Some(code @ (libc::ENOSPC | libc::EDQUOT | libc::EROFS)) => Errno::from_i32(code),
+        _ => Errno::EIO,
     }
 }

@@ -79,14 +79,12 @@ impl Output {
     }
 
     /// Prints an error and returns its exit code.
-    #[must_use]
     pub(crate) fn fail(self, error: &CodedError) -> ExitCode {
         self.error(error);
         ExitCode::from(error.exit_code())
     }
 
     /// Prints the error of a command, if any, and returns its exit code.
-    #[must_use]
     pub(crate) fn finish(self, result: Result<(), CodedError>) -> ExitCode {
         result.map_or_else(|error| self.fail(&error), |()| ExitCode::SUCCESS)
     }
@@ -105,7 +103,6 @@ impl Output {
     }
 
     /// Prints how the guest ended and returns the exit code for it.
-    #[must_use]
     pub(crate) fn exit(self, reason: &ExitReason) -> ExitCode {
         let code = reason.exit_code();
         let registers = exit::registers(reason);

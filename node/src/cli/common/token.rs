@@ -199,7 +199,7 @@ mod tests {
         std::fs::write(&path, "\n192.0.2.7:7401\n").unwrap();
         assert!(read().unwrap_err().to_string().contains("no token"));
         // No more of it is read than a token can take.
-        for endless in [b'\n', b'a'] {
+        for endless in *b"\na" {
             let found = find(BufReader::new(io::repeat(endless)), || {});
             assert_eq!(found.unwrap(), None);
         }

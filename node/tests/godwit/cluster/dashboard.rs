@@ -1,7 +1,6 @@
 //! The dashboard that a node serves over HTTPS. The browser tests cover the page and OpenID Connect.
 
 use std::path::Path;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
@@ -40,7 +39,7 @@ impl Browser {
         }
         let roots = [Certificate::from_der(made.cert.der()).to_owned()];
         let tls = TlsConfig::builder()
-            .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
+            .unversioned_rustls_crypto_provider(godwit_peers::identity::verify::provider())
             .root_certs(RootCerts::new_with_certs(&roots));
         let config = Agent::config_builder()
             .tls_config(tls.build())

@@ -27,7 +27,11 @@ fn is_name(c: char) -> bool {
 /// Splits `name="value", other=~"value"` into names, operators and values.
 fn labels(list: &str) -> impl Iterator<Item = (&str, &str, &str)> {
     let parts = list.split_terminator('"').collect::<Vec<_>>();
-    let pairs = parts.chunks_exact(2).map(|pair| (pair[0], pair[1]));
+    let pairs = parts
+        .as_chunks::<2>()
+        .0
+        .iter()
+        .map(|pair| (pair[0], pair[1]));
     let named = pairs.map(|(name, value)| {
         let name = name.trim_start_matches([',', ' ']);
         let (name, operator) = name.split_at(name.find(|c| !is_name(c)).unwrap_or(name.len()));

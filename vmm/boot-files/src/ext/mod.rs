@@ -231,7 +231,7 @@ impl<'a> Ext<'a> {
             if le16(&node, 0) != EXTENT_MAGIC || height > most_height {
                 return damaged("invalid extent tree");
             }
-            let entries = node.chunks_exact(12).skip(1).take(count);
+            let entries = node.as_chunks::<12>().0.iter().skip(1).take(count);
             let begins = |entry: &[u8]| u64::from(le32(entry, 0));
             let mut found = None;
             for entry in entries {

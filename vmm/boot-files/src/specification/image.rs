@@ -41,7 +41,7 @@ pub(super) fn open(volume: &Volume<'_>, path: &str) -> Result<Option<Image>, Boo
     let table = read(table_at, u64::from(count) * SECTION_SIZE)?;
     let mut image = Image::default();
     let mut profiles = 0;
-    for section in table.chunks_exact(SECTION_SIZE as usize) {
+    for section in table.as_chunks::<{ SECTION_SIZE as usize }>().0 {
         let name = section[..8].split(|byte| *byte == 0).next();
         let start = u64::from(le32(section, 20));
         // On the disk a section is padded, and in memory it may be longer by zeros.

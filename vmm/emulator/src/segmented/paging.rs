@@ -86,7 +86,7 @@ impl Cpu {
             let low = unsafe { AtomicU32::from_ptr(at.cast()) };
             let is_same = |now: u32| u64::from(now ^ entry as u32) & !(ACCESSED | DIRTY) == 0;
             let mark = |now| is_same(now).then_some(now | bits as u32);
-            let _ = low.fetch_update(Ordering::SeqCst, Ordering::SeqCst, mark);
+            let _ = low.try_update(Ordering::SeqCst, Ordering::SeqCst, mark);
             self.machine.mark_written(slot, self.id);
         }
     }

@@ -63,7 +63,7 @@ pub(crate) fn verify(page: &[u64; WORDS], gfn: u64, counter: u64) -> Result<(), 
 fn checksum(page: &[u64; WORDS]) -> u64 {
     const ODD: u64 = 0x9e37_79b9_7f4a_7c15;
     let mut lanes = [1u64, 2, 3, 4];
-    for (index, quad) in page.chunks_exact(4).enumerate() {
+    for (index, quad) in page.as_chunks::<4>().0.iter().enumerate() {
         for (lane, word) in lanes.iter_mut().zip(quad) {
             *lane = (*lane ^ word).wrapping_mul(ODD).rotate_left(23);
         }

@@ -43,7 +43,7 @@ impl Registers {
         }
         self.area[CONTROL] = X87_CONTROL | ALL_VALID;
         self.area[MXCSR] = MXCSR_VALUE;
-        for st in self.area[ST0..XMM0].chunks_exact_mut(2) {
+        for st in self.area[ST0..XMM0].as_chunks_mut::<2>().0 {
             st[0] = random.next() | 1 << 63;
             st[1] = EXPONENT;
         }

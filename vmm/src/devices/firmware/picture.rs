@@ -51,10 +51,12 @@ impl PictureSetting {
         let setting = self.get();
         let (address, rest) = setting.split_at(8);
         let address = u64::from_be_bytes(address.try_into().ok()?);
-        let mut numbers = rest.chunks_exact(4).map(|bytes| {
-            let bytes = bytes.try_into().expect("a chunk of four bytes");
-            u32::from_be_bytes(bytes)
-        });
+        let mut numbers = rest
+            .as_chunks::<4>()
+            .0
+            .iter()
+            .copied()
+            .map(u32::from_be_bytes);
         let mut next = || numbers.next().expect("a setting has five numbers");
         let (format, _flags, width, height, row_bytes) = (next(), next(), next(), next(), next());
         let fits = (1..=MOST_PIXELS.0).contains(&width) && (1..=MOST_PIXELS.1).contains(&height);

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use godwit_control_plane::workload::Random;
 use godwit_proto::raft::StoreIdentity;
-use redb::StorageBackend;
+use redb::{BackendError, StorageBackend};
 
 use super::identity;
 use crate::store::database::Database;
@@ -261,20 +261,22 @@ impl OpenFile {
 }
 
 impl StorageBackend for OpenFile {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         self.with(|file| Ok(file.bytes.len() as u64))
+            .map_err(BackendError::Io)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let start = usize::try_from(offset).unwrap();
         self.with(|file| {
             let found = file.bytes.get(start..start + out.len());
             out.copy_from_slice(found.ok_or(io::ErrorKind::UnexpectedEof)?);
             Ok(())
         })
+        .map_err(BackendError::Io)
     }
 
-    fn set_len(&self, length: u64) -> io::Result<()> {
+    fn set_len(&self, length: u64) -> Result<(), BackendError> {
         let length = usize::try_from(length).unwrap();
         self.operate(length)?;
         self.with(|file| {
@@ -287,9 +289,10 @@ impl StorageBackend for OpenFile {
             resize(&mut file.synced, length);
             Ok(())
         })
+        .map_err(BackendError::Io)
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         self.operate(0)?;
         self.with(|file| {
             for (start, written) in file.unsynced.drain(..) {
@@ -301,7 +304,7 @@ impl StorageBackend for OpenFile {
         Ok(())
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         let start = usize::try_from(offset).unwrap();
         self.operate(start + data.len())?;
         self.with(|file| {
@@ -309,23 +312,24 @@ impl StorageBackend for OpenFile {
             file.unsynced.push((start, data.to_vec()));
             Ok(())
         })
+        .map_err(BackendError::Io)
     }
 }
 
 impl LogFile for OpenFile {
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        StorageBackend::read(self, offset, out)
+        Ok(StorageBackend::read(self, offset, out)?)
     }
 
     fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        StorageBackend::write(self, offset, bytes)
+        Ok(StorageBackend::write(self, offset, bytes)?)
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.sync_data()
+        Ok(self.sync_data()?)
     }
 
     fn bytes(&self) -> io::Result<u64> {
-        StorageBackend::len(self)
+        Ok(StorageBackend::len(self)?)
     }
 }

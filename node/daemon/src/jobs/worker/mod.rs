@@ -50,7 +50,6 @@ struct Daemon {
 }
 
 /// Carries out the order that arrives on standard input.
-#[must_use]
 pub fn main() -> ExitCode {
     // Without the permission, the worker only competes a little more.
     let _ = rustix::process::setpriority_process(None, NICENESS);

@@ -106,7 +106,7 @@ struct Place(Arc<AtomicUsize>);
 impl Place {
     fn take(count: &Arc<AtomicUsize>) -> Option<Self> {
         let next = |taken| (taken < MOST_VIEWERS).then_some(taken + 1);
-        let taken = count.fetch_update(Ordering::AcqRel, Ordering::Acquire, next);
+        let taken = count.try_update(Ordering::AcqRel, Ordering::Acquire, next);
         taken.ok().map(|_| Self(count.clone()))
     }
 }
