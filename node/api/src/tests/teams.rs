@@ -131,7 +131,7 @@ impl World {
 
     /// The same cluster, with a header in every request.
     pub(super) fn with_header(&self, name: &'static str, value: &str) -> Self {
-        let value = HeaderValue::from_str(value).unwrap();
+        let value = HeaderValue::from_bytes(value.as_bytes()).unwrap();
         let add = from_fn(move |mut request: Request, next: Next| {
             request.headers_mut().insert(name, value.clone());
             next.run(request)
