@@ -192,7 +192,6 @@ impl Node {
             key: key.clone(),
             tokens: opened.tokens,
             log: log.clone(),
-            reporter: reporter.clone(),
         });
         let leaving = Arc::new(Leaving {
             me: id,

@@ -19,13 +19,14 @@ use crate::consensus::cluster_log::ClusterLog;
 use crate::consensus::leader;
 use crate::host::clock::now_millis;
 use crate::membership::ca_key::CaKey;
-use crate::membership::report::Reporter;
 use godwit_peers::identity::{IdentityError, IssuedTokens};
 
 /// The most nodes that a joining machine is told of, besides the one that it asked.
 const MAX_PEERS: usize = 15;
 /// How often the leader checks for machines whose time to join is over.
 const LOOK: Duration = Duration::from_secs(10);
+/// Less than the time for which a joining machine waits for its response.
+const FIRST_JOIN_TIMEOUT: Duration = Duration::from_secs(8);
 /// The lifetime of a token from the API.
 const TOKEN_LIFETIME: Duration = Duration::from_hours(1);
 
@@ -38,7 +39,6 @@ pub(crate) struct Admission {
     pub(crate) key: Arc<CaKey>,
     pub(crate) tokens: IssuedTokens,
     pub(crate) log: Arc<ClusterLog>,
-    pub(crate) reporter: Arc<Reporter>,
 }
 
 impl Admission {
@@ -149,11 +149,9 @@ impl Admission {
 
     /// Commits to the log that a machine is admitted.
     async fn note(&self, id: NodeId, name: &str) -> Result<(), CodedError> {
-        if self.log.with_state(|state| state.node(self.me).is_none()) {
-            // This is the first node of a new cluster, and has not joined yet.
-            self.reporter.join().await.map_err(unnoted)?;
-            self.log.linearize().await.map_err(unnoted)?;
-        }
+        // The first node joins once it has given its cluster a name and the defaults. An earlier member would prevent that.
+        let is_member = |state: &State| state.node(self.me).is_some();
+        self.log.learn(FIRST_JOIN_TIMEOUT, is_member).await;
         let machine = AdmittedMachine {
             id,
             name: name.into(),

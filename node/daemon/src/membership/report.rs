@@ -130,7 +130,7 @@ impl Reporter {
     }
 
     /// Asks the leader to make this node a member, or to update what the cluster knows of this node.
-    pub(crate) async fn join(self: &Arc<Self>) -> Result<(), CodedError> {
+    async fn join(self: &Arc<Self>) -> Result<(), CodedError> {
         let join = NodeCommand::Join {
             report: Box::new(self.report().await?),
             lower_baseline: self.membership.lowers_baseline(),

@@ -569,6 +569,18 @@ fn with_token(one: &TestNode) -> JoinRequest {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_early_admission_does_not_give_a_new_cluster_a_member_before_its_defaults() {
+    let one = TestNode::alone(&Authority::generate().unwrap()).await;
+    let request = with_token(&one);
+    let mut admitted = std::pin::pin!(one.node.admission.admit(&request));
+    let early = tokio::time::timeout(Duration::from_secs(1), &mut admitted).await;
+    assert_eq!(one.node.replica.with_state(|state| state.nodes().len()), 0);
+    assert!(early.is_err(), "it waits for the first member");
+    one.commit(join(1, &one.here.address)).await;
+    admitted.await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn who_does_not_join_in_time_is_removed() {
     let authority = Authority::generate().unwrap();
     let (one, two) = cluster(&authority).await;
