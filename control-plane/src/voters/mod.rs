@@ -96,14 +96,11 @@ pub fn next_step(situation: &Situation<'_>) -> Option<Step> {
         return None;
     }
     let voters = board.next_voters()?;
-    if voters == *situation.voters {
-        return None;
-    }
-    // A leader that loses its vote hands over first, unless no voter stays that could take over.
+    // A leader that loses its vote hands over first. If no voter stays that could take over, it hands over afterward.
     let mut heirs = board.kept.intersection(&voters).copied();
     match heirs.next() {
         Some(heir) if !voters.contains(&situation.leader) => Some(Step::TransferLeader(heir)),
-        _ => Some(Step::SetVoters(voters)),
+        _ => (voters != *situation.voters).then_some(Step::SetVoters(voters)),
     }
 }
 

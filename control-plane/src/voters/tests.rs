@@ -67,10 +67,6 @@ impl Cluster {
             Step::SetVoters(voters) => self.voters = voters,
             Step::TransferLeader(node) => self.leader = node,
         }
-        if !self.voters.contains(&self.leader) {
-            let mut alive = self.voters.iter().copied().filter(|id| self.is_alive(*id));
-            self.leader = alive.next().expect("somebody is left to lead");
-        }
     }
 
     /// Takes all steps until there is none left.
@@ -213,6 +209,8 @@ fn the_only_voter_gives_way_to_another_and_never_to_nobody() {
     assert_eq!(cluster.next(), set(&[2]));
     cluster.node(2).has_log = false;
     assert_eq!(cluster.next(), None);
+    cluster.node(2).has_log = true;
+    assert_eq!(cluster.settle()[1..], [Step::TransferLeader(id(2))]);
 }
 
 #[test]
