@@ -184,6 +184,7 @@ mod tests {
             "{}\n",
             "{\"a\": [true]}",
             "a: 1\na: 2\n",
+            "runcmd:\n  - \"echo a\n  b\"\n",
             "runcmd:\n- [ls, -l]\n- echo \"x\" > /tmp/x\n",
         ] {
             check("x", text).unwrap();
