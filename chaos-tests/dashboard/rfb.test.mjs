@@ -2,6 +2,7 @@
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
 
+import { ByteQueue } from '../../node/dashboard/web/screen/byte-queue.js';
 import { RfbClient } from '../../node/dashboard/web/screen/rfb.js';
 import { greeting, rectangle, u32, update, zrle } from './rfb-messages.mjs';
 
@@ -46,6 +47,14 @@ test('the tiles at the edges are smaller, and a new size applies to later update
   assert.deepEqual(drawn, [opaque(...Array(64).fill(row(RED, GREEN)).flat(), ...row(BLUE, WHITE))]);
 });
 
+test('unread data is limited', async () => {
+  const queue = new ByteQueue(4);
+  queue.push(new Uint8Array(4));
+  assert.throws(() => queue.push(new Uint8Array(1)), /too much screen data/);
+  await queue.read(1);
+  queue.push(new Uint8Array(1));
+});
+
 const all = [0, 0, 2, 2], solid = [1, ...RED];
 for (const [what, messages, expected] of [
   ['another protocol', [Buffer.from('HTTP/1.1 200 OK')], /version/],
@@ -58,7 +67,8 @@ for (const [what, messages, expected] of [
   ['an update that repaints the screen', [greeting(2, 2), update(zrle(all, solid), zrle(all, solid, false))], /does not fit/],
   ['a huge length', [greeting(2, 2), update(rectangle(all, 16, u32(-1)))], /announced too much/],
   ['data that is not zlib', [greeting(2, 2), update(rectangle(all, 16, u32(4), u32(-1)))], /header check|^$/],
-  ['a decompression bomb', [greeting(2, 2), update(zrle(all, Buffer.alloc(64 << 20)))], /too much screen data/],
+  // Which check comes first depends on how far the runtime inflates ahead.
+  ['a decompression bomb', [greeting(2, 2), update(zrle(all, Buffer.alloc(64 << 20)))], /too much screen data|more pixels/],
   ['surplus pixels', [greeting(2, 2), update(zrle(all, [...solid, 0]))], /more pixels/],
   ['missing pixels', [greeting(2, 2), update(zrle(all, [0, ...RED]))], /incomplete/],
   ['a color outside the palette', [greeting(2, 2), update(zrle(all, [3, RED, RED, RED, 0xff, 0xff].flat()))], /palette/],
