@@ -106,6 +106,16 @@ fn from_a_lower_level_the_level_waits_for_a_down_node_and_then_keeps_old_version
     let admitted = cluster.join(late, &cluster.token());
     admitted.assert_success();
     cluster.upgrade(0);
+    // Until the level rises, the old version opens what this one has stored, however that has ended.
+    for signal in [Signal::TERM, Signal::KILL] {
+        cluster.upgrade(1);
+        cluster.run(1, "node cordon b");
+        cluster.signal(1, signal);
+        cluster.ended(1);
+        cluster.lab.set_command(1, old().command());
+        cluster.start(1);
+        cluster.run(1, "node uncordon b");
+    }
     cluster.upgrade(1);
 
     cluster.kill(2);
