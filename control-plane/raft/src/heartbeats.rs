@@ -1,4 +1,4 @@
-//! Sends the leader's heartbeats. openraft's own timer would slow down with the pace.
+//! Sends the leader's heartbeats. On slow links, `pace` would delay those of openraft's own timer.
 
 use std::time::Duration;
 
@@ -28,6 +28,7 @@ pub(super) async fn run(raft: Engine, mut role: watch::Receiver<Role>, timing: T
         }
         let interval = match pace::factor() {
             _ if is_alone => IDLE_INTERVAL,
+            // The interval that released versions use.
             1 => timing.heartbeat * 6 / 5,
             // Not slowed down: a follower with fast links, or of an older version, expects the usual rate.
             _ => timing.heartbeat,

@@ -103,8 +103,8 @@ impl Incoming {
     }
 
     fn vote_request(&self, request: &VoteRequest) -> openraft::raft::VoteRequest<TypeConfig> {
-        // The message does not name the leader that requested the transfer. Assuming this replica's leader only ends
-        // that leader's lease early, and no read relies on a lease.
+        // The message does not name the leader that requested the transfer, so assume that it is this replica's leader.
+        // At worst, that ends the leader's lease early, and no read relies on that lease.
         let transfer_from = self.store.vote().filter(|_| request.transfer);
         openraft::raft::VoteRequest {
             vote: vote(request.vote),

@@ -25,7 +25,7 @@ use godwit_peers::identity::{IdentityError, IssuedTokens};
 const MAX_PEERS: usize = 15;
 /// How often the leader checks for machines whose time to join is over.
 const LOOK: Duration = Duration::from_secs(10);
-/// Less than the time for which a joining machine waits for its response.
+/// Less than the 10 s that the server allows for the request of a joining machine.
 const FIRST_JOIN_TIMEOUT: Duration = Duration::from_secs(8);
 /// The lifetime of a token from the API.
 const TOKEN_LIFETIME: Duration = Duration::from_hours(1);
