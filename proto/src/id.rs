@@ -1,6 +1,7 @@
 //! Typed ids and numbers. Nothing here generates random numbers: the creator of an id passes in its
 //! bytes.
 
+use std::cmp::Ordering;
 use std::fmt;
 use std::str::FromStr;
 
@@ -63,8 +64,23 @@ macro_rules! uuid_id {
         ///
         /// 128 bits, shown and parsed as 8-4-4-4-12 hexadecimal digits; ordered bytewise.
         #[derive(Archive, Serialize, Deserialize)]
-        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+        #[derive(Clone, Copy, PartialEq, Eq, Hash)]
         pub struct $name([u8; 16]);
+
+        // The derived order is the same, but calls `memcmp` at each step of a search in the cluster's tables.
+        impl Ord for $name {
+            #[inline]
+            fn cmp(&self, other: &Self) -> Ordering {
+                u128::from_be_bytes(self.0).cmp(&u128::from_be_bytes(other.0))
+            }
+        }
+
+        impl PartialOrd for $name {
+            #[inline]
+            fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+                Some(self.cmp(other))
+            }
+        }
 
         impl $name {
             /// The id with these bytes, in the order in which they are displayed.
