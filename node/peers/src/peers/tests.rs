@@ -364,19 +364,22 @@ fn who_talks_on_to_a_node_that_was_killed_is_told_by_the_one_in_its_place() {
     let one = here.block_on(async { node(1, same(&authority)) });
     let two = killed.block_on(async { node_at(ANY_PORT, &credentials, same(&authority)) });
     let (there, address) = (two.here.clone(), two.peers.address().unwrap());
-    let call = || {
-        let request = PeerRequest::Raft(vec![1]);
-        here.block_on(one.peers.call(&there, &request, LONG))
-    };
-    call().unwrap();
+    let request = PeerRequest::Raft(vec![1]);
+    let call = || one.peers.call(&there, &request, LONG);
+    here.block_on(call()).unwrap();
 
     // The killed node sends nothing more, not even to close its connections.
     killed.shutdown_timeout(LONG);
     drop(two);
+    // The call begins first, because a late acknowledgment would also get the reset, and the call a new connection.
+    let mut unanswered = Box::pin(call());
+    let begun =
+        here.block_on(async { tokio::time::timeout(Duration::ZERO, &mut unanswered).await });
+    assert!(begun.is_err(), "{begun:?}");
     let two = again.block_on(async { node_at(address, &credentials, authority) });
-    let lost = call().unwrap_err().to_string();
+    let lost = here.block_on(unanswered).unwrap_err().to_string();
     assert!(lost.contains("reset by peer"), "{lost}");
-    call().unwrap();
+    here.block_on(call()).unwrap();
     assert_eq!(*two.echo.asked.lock().unwrap(), [Some(id(1))]);
 }
 
