@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::failure::{FILE, Failure, Warnings};
 use crate::godwit::{Godwit, local, split};
-use crate::interrupt::{self, POLL_INTERVAL};
+use crate::interrupt;
 use crate::manifest::manifest;
 use crate::schema::Kind;
 use crate::value::{items, text};
@@ -177,15 +177,19 @@ impl<'a> Cluster<'a> {
         limit: Duration,
         is_busy: impl Fn(&Value) -> bool,
     ) -> Result<(), Failure> {
-        let start = Instant::now();
-        while self.dry_run.is_none()
-            && self
+        if self.dry_run.is_some() {
+            return Ok(());
+        }
+        self.client.follower().until(|elapsed| {
+            if !self
                 .find(kind, text(&object["id"]))?
                 .as_ref()
                 .is_some_and(&is_busy)
-        {
+            {
+                return Ok(Some(()));
+            }
             interrupt::check()?;
-            if start.elapsed() > limit {
+            if elapsed > limit {
                 let name = text(&object["name"]);
                 let message = format!(
                     "{} is still changing after {} s",
@@ -197,9 +201,8 @@ impl<'a> Cluster<'a> {
                     &format!("see `godwit {} show {name}`", kind.command()),
                 ));
             }
-            thread::sleep(POLL_INTERVAL);
-        }
-        Ok(())
+            Ok(None)
+        })
     }
 
     fn with_applier<T>(&self, work: impl FnOnce(&Applier<'_>) -> T) -> T {

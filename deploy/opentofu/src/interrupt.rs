@@ -9,7 +9,7 @@ use crate::failure::Failure;
 
 /// How long a call may continue after an interruption. Most finish, so that their result reaches the state.
 const GRACE: Duration = Duration::from_secs(5);
-pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 static STOPPED: OnceLock<Instant> = OnceLock::new();
 
