@@ -131,6 +131,9 @@ pub(crate) struct VmSpec {
     /// Whether it was exported with a pending change, so that its other fields show the values from before that.
     #[serde(skip)]
     pub(crate) has_pending: bool,
+    /// Whether it was exported from a VM whose queues follow its vCPUs.
+    #[serde(skip)]
+    pub(crate) had_auto_queues: bool,
 }
 
 impl VmSpec {
@@ -419,6 +422,7 @@ fn object(file: &str, kind: Kind, node: &Node, project: &str) -> Result<Object, 
         spec.map_err(|error| Mistake::new(line, error.to_string(), "correct the value"))?;
     if let Spec::Vm(vm) = &mut spec {
         vm.has_pending = node.field("pending").is_some();
+        vm.had_auto_queues = node.field("queues_auto").and_then(Node::text) == Some("true");
     }
     Ok(Object {
         kind,

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 
 use godwit_proto::api::{CreateGuest, Guest, Hardware, Intent, LabelMap};
 use godwit_proto::codes::CodedError;
+use godwit_proto::device::Queues;
 use godwit_proto::settings::{self, Effect, Values};
 use serde_json::Value;
 
@@ -109,16 +110,19 @@ pub(crate) fn merged(mut labels: LabelMap, settings: &Values) -> LabelMap {
 fn new(object: &Object, spec: &VmSpec, devices: &Devices) -> Result<CreateGuest, CodedError> {
     // An export omits a single queue, but the default is one per vCPU.
     let has_one_queue = object.status.is_export && spec.number("vcpus") > Some(1);
+    // It shows automatic queues as their number. Another number is the user's.
+    let vcpus = spec.number("vcpus").and_then(|count| count.try_into().ok());
+    let automatic = u64::from(Queues::PerVcpu.count(vcpus.unwrap_or(1)));
+    let is_auto =
+        spec.had_auto_queues && spec.number("queues").is_none_or(|count| count == automatic);
     let request = CreateGuest {
         networks: devices.nics.clone(),
-        queues: has_one_queue.then_some(1),
+        queues: (has_one_queue && !is_auto).then_some(1),
         ..CreateGuest::new(&object.name)
     };
-    request.with_settings(
-        &spec
-            .settings
-            .only(|setting| setting.kind != settings::Kind::Order),
-    )
+    request.with_settings(&spec.settings.only(|setting| {
+        setting.kind != settings::Kind::Order && !(is_auto && setting.name == "queues")
+    }))
 }
 
 /// A VM without devices that needs as much of a node as `vm` after the change.

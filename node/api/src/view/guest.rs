@@ -11,6 +11,7 @@ use godwit_proto::cluster::{
     Forced, Guest, ObservedState, Owner, RunIntent, VolumeAttachment, Window,
 };
 use godwit_proto::device::DiskBus;
+use godwit_proto::device::Queues;
 
 use super::hardware::{hardware, pending};
 use super::placed::Placements;
@@ -139,6 +140,7 @@ fn view(
             .map(|group| group.meta.name.clone())
             .collect(),
         queues: Some(template.queue_count()).filter(|count| *count > 1),
+        queues_auto: template.queues == Queues::PerVcpu,
         rng: template.rng,
         guest_agent: template.guest_agent,
         pc: super::hardware::pc(template),

@@ -79,3 +79,21 @@ fn past_events_and_migrations_are_shown_without_internal_counters() {
     daemon.fails(60, "event list vm/none");
     daemon.fails(60, "migration show none");
 }
+
+#[test]
+fn a_vm_that_is_created_from_its_export_keeps_automatic_or_fixed_queues() {
+    let daemon = Daemon::start();
+    daemon.fake.raise_level();
+    let directory = tempfile::tempdir().unwrap();
+    let export = directory.path().join("web.yaml");
+    for (option, expected) in [("auto", 0), ("1", 1), ("2", 2)] {
+        daemon.ok(&format!(
+            "vm create web --vcpus 2 --queues {option} --no-start"
+        ));
+        std::fs::write(&export, daemon.ok("vm show web -o yaml")).unwrap();
+        daemon.ok("vm delete web --yes");
+        daemon.ok(&format!("apply -f {}", export.display()));
+        assert_eq!(daemon.json("vm settings web")["queues"], expected);
+        daemon.ok("vm delete web --yes");
+    }
+}
