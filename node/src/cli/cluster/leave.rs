@@ -40,7 +40,7 @@ impl Leave {
         }
         let how =
             "`godwit cluster status` shows the progress, and `godwit node uncordon` cancels it";
-        let _words = tell_on_interrupt(session.output, how);
+        let _words = tell_on_interrupt(session, how);
         let (since, mut told) = (Instant::now(), String::new());
         loop {
             std::thread::sleep(LOOK_EVERY);

@@ -81,6 +81,8 @@ pub(crate) struct Session {
     pub(crate) stale: bool,
     /// The project that an option, the environment or a context has chosen.
     pub(crate) project: Option<String>,
+    /// The VMs that the command has yet to act on, after the current one.
+    pub(crate) remaining_vms: Vec<String>,
 }
 
 impl Reach {
@@ -132,6 +134,7 @@ impl Reach {
             output: self.output(),
             stale: self.stale,
             project: connection.project.clone(),
+            remaining_vms: Vec::new(),
         };
         // An unsupported release would ignore the project and the token, and act on `default` with all rights.
         let project = session.project.as_deref();
@@ -205,6 +208,7 @@ impl Session {
             return Ok(());
         };
         act(&mut Self {
+            remaining_vms: Vec::new(),
             client: dry_run.client().clone(),
             output: self.output,
             stale: false,

@@ -4,14 +4,16 @@ use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use godwit_client::{Document, Subject};
+use godwit_client::{Document, Subject, is_interruption};
 use godwit_proto::api::{JobProgress, OperationRecord};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_system::interrupt::LastWords;
 use godwit_system::size::bytes;
 
-use super::output::Output;
 use super::session::Session;
+
+/// Shorter waits are normal, for example for a free worker.
+pub(crate) const REPORT_WAIT_AFTER: Duration = Duration::from_secs(5);
 
 #[derive(Args, Clone, Copy, Debug)]
 pub(crate) struct Detach {
@@ -78,12 +80,51 @@ impl Session {
         subject: Subject<'_>,
         limit: Duration,
         hint: &str,
-        show: impl FnMut(&OperationRecord) -> Result<ControlFlow<()>, CodedError>,
+        mut show: impl FnMut(&OperationRecord) -> Result<ControlFlow<()>, CodedError>,
     ) -> Result<Document<OperationRecord>, CodedError> {
-        let _words = tell_on_interrupt(self.output, hint);
-        let record = self.follower().limit(limit).follow(subject, show);
+        let _words = tell_on_interrupt(self, hint);
+        let mut reasons = WaitReasons::default();
+        let record = self.follower().limit(limit).follow(subject, |record| {
+            if let Some(reason) = reasons.lasting(&record.waits_for, Instant::now()) {
+                self.say_waiting(reason);
+            }
+            show(record)
+        });
         self.output.progress("");
-        record
+        record.map_err(|error| match is_interruption(&error) {
+            true => error.with_fix(format!(
+                "the outcome of the operation is unknown; once the cluster responds, {hint}"
+            )),
+            false => error,
+        })
+    }
+
+    /// Tells people why an operation makes no progress.
+    pub(crate) fn say_waiting(&self, reason: &str) {
+        if self.output.is_for_people() {
+            self.output.progress("");
+            self.say(&format!("waiting: {reason}"));
+        }
+    }
+}
+
+/// The reason for which an operation waits, and since when.
+#[derive(Default)]
+struct WaitReasons {
+    current: Option<(String, Instant)>,
+    is_reported: bool,
+}
+
+impl WaitReasons {
+    /// The first of `reasons`, once, after it has lasted for [`REPORT_WAIT_AFTER`].
+    fn lasting<'a>(&mut self, reasons: &'a [String], now: Instant) -> Option<&'a str> {
+        let reason = reasons.first();
+        if reason != self.current.as_ref().map(|(current, _)| current) {
+            (self.current, self.is_reported) = (reason.map(|new| (new.clone(), now)), false);
+        }
+        let is_due = !self.is_reported && now - self.current.as_ref()?.1 >= REPORT_WAIT_AFTER;
+        self.is_reported |= is_due;
+        reason.filter(|_| is_due).map(String::as_str)
     }
 }
 
@@ -119,14 +160,41 @@ pub(crate) fn describe_step(progress: &JobProgress) -> String {
 }
 
 /// Has Ctrl-C say how to follow the work and how to cancel it, as long as the result exists.
-pub(crate) fn tell_on_interrupt(output: Output, how_to_go_on: impl Into<String>) -> LastWords {
-    let text = format!(
-        "the operation continues in the background; {}",
-        how_to_go_on.into()
-    );
+pub(crate) fn tell_on_interrupt(session: &Session, how_to_go_on: impl Into<String>) -> LastWords {
+    let (output, how_to_go_on) = (session.output, how_to_go_on.into());
+    let mut text = format!("the operation continues in the background; {how_to_go_on}");
+    if !session.remaining_vms.is_empty() {
+        let names = session.remaining_vms.join(", ");
+        text += &format!("; the command has done nothing for these VMs: {names}");
+    }
     LastWords::new(move || {
         // Also erases the mark for Ctrl-C.
         output.progress("");
         output.say(&text);
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reason_for_waiting_is_reported_once_and_only_if_it_lasts() {
+        let (start, mut reasons) = (Instant::now(), WaitReasons::default());
+        let readings = [
+            (0, Some("queued"), false),
+            (4, Some("node b is down"), false),
+            (8, Some("node b is down"), false),
+            (9, Some("node b is down"), true),
+            (20, Some("node b is down"), false),
+            (30, None, false),
+            (31, Some("node b is down"), false),
+            (36, Some("node b is down"), true),
+        ];
+        for (second, reason, is_reported) in readings {
+            let waits_for = Vec::from_iter(reason.map(String::from));
+            let reported = reasons.lasting(&waits_for, start + Duration::from_secs(second));
+            assert_eq!(reported, reason.filter(|_| is_reported), "at {second} s");
+        }
+    }
 }

@@ -216,7 +216,7 @@ impl Drain {
                 let how = format!(
                     "follow it with `godwit node drain {name}`, or add --abort to abort it"
                 );
-                let words = tell_on_interrupt(session.output, how);
+                let words = tell_on_interrupt(session, how);
                 follow(session, name, self.wait, self.timeout)?;
                 drop(words);
                 let line = match warn_before_stop(session, name) {
@@ -558,7 +558,7 @@ impl BringBack {
                 &format!("the VMs of node {name} are migrating back"),
             );
         }
-        let _words = tell_on_interrupt(session.output, how);
+        let _words = tell_on_interrupt(session, how);
         let status = follow_restore(session, name, self.wait.timeout()).map_err(|error| {
             if error.code() != ErrorCode::NotFound {
                 return error;

@@ -360,7 +360,7 @@ fn await_removal(
     let volume = session.client.show::<Volume>(id);
     let how =
         "`godwit volume list` shows the volume until it is gone; the deletion cannot be undone";
-    let _words = tell_on_interrupt(session.output, how);
+    let _words = tell_on_interrupt(session, how);
     let mut told = false;
     session.follower().until(|elapsed| {
         let left = match session.poll(&volume) {

@@ -1,14 +1,20 @@
 //! Shows a VM's optional hardware and its pending change.
 
-use godwit_proto::api::{Guest, Hardware, PendingChange, PendingStatus};
+use godwit_proto::api::{Guest, PendingChange, PendingStatus};
 use godwit_system::size::bytes;
 
 /// What is on, in one line.
-pub(super) fn describe(options: &Hardware) -> String {
+pub(super) fn describe(guest: &Guest) -> String {
+    let options = &guest.hardware;
     let is_on = |switch: Option<bool>| switch == Some(true);
+    // Each start raises a maximum that is below the VM's size.
     let maxima = [
-        options.max_vcpus.map(|most| format!("{most} vCPUs")),
-        options.max_memory_bytes.map(bytes),
+        options
+            .max_vcpus
+            .map(|most| format!("{} vCPUs", most.max(guest.vcpus))),
+        options
+            .max_memory_bytes
+            .map(|most| bytes(most.max(guest.memory_bytes))),
     ];
     let maxima = Vec::from_iter(maxima.into_iter().flatten()).join(" and ");
     let parts = [

@@ -369,7 +369,7 @@ fn facts(guest: &Guest, agent: &str) -> String {
         .add_some("usage", guest.usage.as_ref().map(uses))
         .add("in guest", hardware::guest_memory(guest))
         .add_some("pending", pending.map(|it| hardware::pending(it, "\n")))
-        .add("hardware", hardware::describe(&guest.hardware))
+        .add("hardware", hardware::describe(guest))
         .add("machine", crate::cli::common::pc_args::describe(guest.pc))
         .add("uuid", guest.hardware.uuid.as_deref().unwrap_or(""))
         .add("firmware", firmware.map_or("", shown_firmware))

@@ -1,14 +1,18 @@
 //! Waits until a change of a VM's hardware is applied, and reports what became of it.
 
+use std::cell::Cell;
+use std::time::Instant;
+
 use godwit_client::{Document, parse};
-use godwit_proto::api::{Guest, PendingStatus, Written};
+use godwit_proto::api::{Guest, OperationRecord, PendingStatus, Written};
+use godwit_proto::cluster::{OperationType, project_name};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use serde_json::Value;
 
 use super::hardware;
 use super::watch::{self, LONGEST};
 use crate::cli::common::session::Session;
-use crate::cli::common::waiting::Wait;
+use crate::cli::common::waiting::{REPORT_WAIT_AFTER, Wait};
 
 /// A VM after a change. Its node is done with the change, unless the user did not want to wait.
 pub(super) struct Outcome {
@@ -119,9 +123,28 @@ pub(super) fn check(guest: &Guest) -> Result<(), CodedError> {
 }
 
 fn await_node(session: &Session, id: &str, wait: Wait) -> Result<Document<Guest>, CodedError> {
-    watch::guest(session, id, wait.limit(LONGEST), |guest| {
+    let limit = wait.limit(LONGEST);
+    let is_reported = Cell::new(false);
+    let start = Instant::now();
+    watch::guest(session, id, limit, |guest| {
+        if is_applying(guest) && !is_reported.get() && start.elapsed() >= REPORT_WAIT_AFTER {
+            let reason = reason_for_waiting(session, guest);
+            is_reported.set(
+                reason
+                    .inspect(|reason| session.say_waiting(reason))
+                    .is_some(),
+            );
+        }
         !is_applying(guest)
     })
+}
+
+/// Below feature level 4, no record has one.
+fn reason_for_waiting(session: &Session, guest: &Guest) -> Option<String> {
+    let (project, name) = project_name::split(&guest.name);
+    let record = format!("{}-{name}", OperationType::HardwareChange.name());
+    let record = session.get::<OperationRecord>(&project_name::join(project, &record));
+    record.ok()?.waits_for.into_iter().next()
 }
 
 fn is_applying(guest: &Guest) -> bool {

@@ -68,7 +68,9 @@ impl Selection {
             return run(session, only);
         }
         let (mut failed, mut code) = (Vec::new(), None);
+        session.remaining_vms = Vec::from_iter(selected.iter().map(|(name, _)| name.clone()));
         for (name, typed) in selected {
+            session.remaining_vms.remove(0);
             if session.output.format == Format::Yaml {
                 print("---")?;
             }

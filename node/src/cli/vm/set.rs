@@ -65,6 +65,13 @@ impl Declared for Set {
 
 impl Set {
     pub(super) fn run(&self, session: &mut Session) -> Result<(), CodedError> {
+        let mut reset = self.reset.iter();
+        if let Some(Setting { option, .. }) = reset
+            .find(|one| one.kind != Kind::Labels && self.settings.values.get(one.name).is_some())
+        {
+            let text = format!("--reset {option} contradicts --{option}");
+            return Err(usage(text, "omit one of them"));
+        }
         let values = self.values();
         let changes_devices = self.cancel_pending || !self.nics.is_empty();
         if values.is_empty() && !changes_devices {

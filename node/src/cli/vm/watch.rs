@@ -28,7 +28,7 @@ pub(super) fn wait_for(
         "`godwit vm show {id}` shows the progress, and `godwit vm stop --force {id}` \
          forces the VM off"
     );
-    let _words = tell_on_interrupt(session.output, how);
+    let _words = tell_on_interrupt(session, how);
     let show = session.client.show::<Guest>(id).document();
     loop {
         let guest = session.poll(&show)?;
@@ -59,7 +59,7 @@ pub(super) fn guest(
     limit: Duration,
     is_done: impl Fn(&Guest) -> bool,
 ) -> Result<Document<Guest>, CodedError> {
-    let _words = tell_on_interrupt(session.output, format!("see `godwit vm show {id}`"));
+    let _words = tell_on_interrupt(session, format!("see `godwit vm show {id}`"));
     match until::<Guest>(session, id, limit, |guest| guest.is_none_or(&is_done))? {
         Some(guest) if is_done(&guest) => Ok(guest),
         Some(guest) => {

@@ -88,6 +88,17 @@ fn ctrl_c_leaves_each_kind_of_operation_running_and_it_can_be_canceled() {
 }
 
 #[test]
+fn ctrl_c_names_the_vms_that_the_command_has_not_reached() {
+    let daemon = Daemon::start();
+    daemon.hold.store(true, Ordering::SeqCst);
+    for name in ["web", "db", "cache"] {
+        daemon.ok(&format!("vm create {name}"));
+    }
+    let said = interrupt(&daemon, "vm migrate web db cache");
+    assert!(said.contains("nothing for these VMs: db, cache"), "{said}");
+}
+
+#[test]
 fn ctrl_c_leaves_a_resync_and_a_scrub_running() {
     let daemon = Daemon::start();
     daemon.fake.raise_level();

@@ -50,7 +50,7 @@ impl Pull {
         if self.detach.is_detached() {
             return session.done(&pull, &format!("pulling image {}; {hint}", pull.name));
         }
-        let _hint = tell_on_interrupt(session.output, hint);
+        let _hint = tell_on_interrupt(session, hint);
         let finished = match pull.phase.is_running() {
             true => wait_for(session, &pull.id),
             false => Ok(pull),
