@@ -136,6 +136,18 @@ pub(super) fn target(
     Ok(target)
 }
 
+/// Whether some node could start `guest` with `template`, once it has stopped.
+pub(super) fn could_start(state: &State, guest: &Guest, template: &GuestTemplate) -> bool {
+    let mut inventory = state.inventory().clone();
+    inventory.remove_guest(guest);
+    let mut stopped = guest.clone();
+    stopped.template = template.clone();
+    stopped.ownership.owner = Owner::Nobody;
+    stopped.controls.change = None;
+    let demand = Demand::new(state, &inventory, &stopped, Purpose::Start);
+    Scheduler::new().choose(&inventory, &demand).is_some()
+}
+
 fn best(
     state: &State,
     inventory: &Inventory,
@@ -250,20 +262,13 @@ pub(super) fn new_guest_with(
 pub(super) async fn boot(api: &Api, request: &CreateGuest) -> Result<(), CodedError> {
     let boot = &request.boot;
     if let Some(firmware) = &request.firmware {
-        let invalid = |text: &str, fix: &str| {
-            Err(CodedError::new(ErrorCode::RequestInvalid, text).with_fix(fix))
-        };
         if *boot != Boot::default() {
             let text =
                 "firmware and boot are mutually exclusive: firmware boots from the VM's disks";
-            return invalid(text, "omit one of them, or make the firmware empty");
+            let error = CodedError::new(ErrorCode::RequestInvalid, text);
+            return Err(error.with_fix("omit one of them, or make the firmware empty"));
         }
-        let memory = request.memory_bytes;
-        if memory < LEAST_WITH_FIRMWARE || !memory.is_multiple_of(MIB) {
-            let text =
-                "with firmware, memory_bytes must be a multiple of 1 MiB and at least 128 MiB";
-            return invalid(text, "give the VM more memory");
-        }
+        check_firmware_memory(request.memory_bytes)?;
         if let Firmware::File(file) = firmware.as_str().into() {
             path(api, "firmware", &file).await?;
         }
@@ -276,6 +281,21 @@ pub(super) async fn boot(api: &Api, request: &CreateGuest) -> Result<(), CodedEr
         }
     }
     Ok(())
+}
+
+/// The smallest memory size from `bytes` upward with which firmware boots.
+pub(super) fn firmware_memory(bytes: u64) -> u64 {
+    let bytes = bytes.max(LEAST_WITH_FIRMWARE);
+    bytes.checked_next_multiple_of(MIB).unwrap_or(bytes)
+}
+
+/// Rejects a memory size with which firmware does not boot.
+pub(super) fn check_firmware_memory(bytes: u64) -> Result<(), CodedError> {
+    if firmware_memory(bytes) == bytes {
+        return Ok(());
+    }
+    let text = "with firmware, memory_bytes must be a multiple of 1 MiB and at least 128 MiB";
+    Err(CodedError::new(ErrorCode::RequestInvalid, text).with_fix("give the VM more memory"))
 }
 
 /// Refuses a relative path, which would differ between nodes, and a path from which guests may not use files according to

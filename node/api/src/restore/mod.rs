@@ -36,6 +36,19 @@ struct Planner<'a> {
     warnings: Vec<String>,
 }
 
+/// Earlier releases let a VM shrink below what its firmware needs, and its backups must stay usable. Returns the warning.
+pub(crate) fn raise_memory_for_firmware(vm: &mut CreateGuest) -> Option<String> {
+    let needed = placing::firmware_memory(vm.memory_bytes);
+    if vm.firmware.is_none() || needed == vm.memory_bytes {
+        return None;
+    }
+    vm.memory_bytes = needed;
+    let mib = needed >> 20;
+    Some(format!(
+        "the VM's memory is raised to {mib} MiB, which its firmware needs"
+    ))
+}
+
 /// Has `vm` boot from its disk if it may not use its files on this cluster's hosts. Returns the warning.
 pub(crate) async fn replace_forbidden_files(
     api: &Api,

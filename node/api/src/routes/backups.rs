@@ -41,7 +41,7 @@ use super::jobs::{queue, queues};
 use crate::access::Scoped;
 use crate::collection::Collection;
 use crate::connection::Connection;
-use crate::restore::{Plan, plan, replace_forbidden_files};
+use crate::restore::{Plan, plan, raise_memory_for_firmware, replace_forbidden_files};
 
 const TARGET_ERRORS: &[ErrorCode] = &[Disk, Busy, InUse, TimedOut, SnapshotInvalid];
 
@@ -342,7 +342,8 @@ async fn boot_test(
     time: TimeLimit,
     Update(name, asked, request): Update<BootBackup>,
 ) -> Result<Response, ApiError> {
-    let (target, definition) = describe(&api, &time, &name, &request.backup).await?;
+    let (target, mut definition) = describe(&api, &time, &name, &request.backup).await?;
+    raise_memory_for_firmware(&mut definition.guest);
     // What a repository says is only a claim.
     placing::boot(&api, &definition.guest).await?;
     let id = GuestId::from_bytes(random::id()?);
@@ -378,12 +379,13 @@ async fn restore(
     Update(name, asked, request): Update<RestoreBackup>,
 ) -> Result<Response, ApiError> {
     let (target, mut definition) = describe(&api, &time, &name, &request.backup).await?;
+    let memory = raise_memory_for_firmware(&mut definition.guest);
     let files = replace_forbidden_files(&api, &mut definition.guest).await?;
     let job = JobId::from_bytes(random::id()?);
     let id = GuestId::from_bytes(random::id()?);
     let rooms = measure_pools(&api).await;
     let decide = |state: &Scoped<'_>| {
-        let warnings = Vec::from_iter(files.clone());
+        let warnings = Vec::from_iter(memory.iter().chain(&files).cloned());
         plan(state, &definition, &request, id, warnings)
     };
     // Below feature level 4 the job cannot carry the warnings, so the response does.

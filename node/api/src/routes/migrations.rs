@@ -98,6 +98,9 @@ pub(in super::super) async fn begin(
             movable(guest)?;
         }
         if let Some(wanted) = request.size {
+            if let (Some(bytes), Some(_)) = (wanted.memory_bytes, &guest.template.firmware) {
+                placing::check_firmware_memory(bytes)?;
+            }
             let size = NewSize {
                 vcpus: wanted.vcpus,
                 memory_bytes: wanted.memory_bytes,

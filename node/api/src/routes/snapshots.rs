@@ -33,6 +33,8 @@ use super::super::service::Api;
 use super::super::time_limit::TimeLimit;
 use super::super::view::{named_guest, named_node, named_volume};
 use super::console;
+use godwit_proto::settings::GuestConfig;
+
 use super::jobs::{queue, queues};
 use crate::access::Scoped;
 use crate::restore::omissions;
@@ -236,6 +238,12 @@ async fn clone(
             &mut warnings,
         )?);
         state.keep_placement(&labels, &mut new);
+        if snapshot.is_none() && GuestConfig::of(guest).template != *template {
+            let name = &guest.meta.name;
+            warnings.push(format!(
+                "the clone does not get the pending changes of VM {name}"
+            ));
+        }
         for warning in warnings {
             state.access.warn(warning);
         }

@@ -88,6 +88,14 @@ async fn a_restore_returns_every_setting() {
 }
 
 #[tokio::test]
+async fn a_restore_raises_memory_that_is_too_small_for_the_firmware() {
+    let changes = json!({"guest.firmware": "auto", "guest.memory_bytes": 64 << 20});
+    let (_, after, notes) = restore(&changes, json!({}), false).await;
+    assert_eq!(after.guest.memory_bytes, 128 << 20);
+    assert!(notes.contains("raised to 128 MiB"), "{notes}");
+}
+
+#[tokio::test]
 async fn a_restore_names_what_it_cannot_return() {
     let with_nic = vec![
         (

@@ -307,3 +307,52 @@ async fn uefi_variables_never_become_a_disk_of_the_guest() {
         .ok();
     world.configure(bios).await.ok();
 }
+
+#[tokio::test]
+async fn no_route_shrinks_a_vm_below_what_its_firmware_needs() {
+    let world = World::current();
+    let vm = json!({"name": "db", "firmware": "auto", "start": false});
+    world.create("guests", vm).await;
+    for bytes in [64 << 20, (128 << 20) + 4096] {
+        let size = json!({"memory_bytes": bytes});
+        for answer in [
+            world.configure(size.clone()).await,
+            world.put("/v1/guests/db/size", size).await,
+        ] {
+            answer.has_code(RequestInvalid).says("at least 128 MiB");
+        }
+    }
+    let without_firmware =
+        json!({"memory_bytes": 64 << 20, "firmware": null, "pc": {"machine": "minimal"}});
+    world.configure(without_firmware).await.ok();
+}
+
+#[tokio::test]
+async fn settings_that_may_prevent_the_next_start_get_a_warning() {
+    let huge_pages = json!({"huge_pages": "2m", "hardware": {"balloon": false}});
+    for (start, request, warning) in [
+        (false, json!({"memory_bytes": 1_u64 << 40}), Some("no node")),
+        (false, json!({"cpu": "x86-64-v4"}), Some("no node")),
+        (true, huge_pages, Some("256 free huge pages")),
+        (false, json!({"vcpus": 2}), None),
+        (true, json!({"rng": false}), None),
+    ] {
+        let world = World::with_vm(FeatureLevel::SUPPORTED, start).await;
+        let warnings = &world.configure(request.clone()).await.ok()["warnings"];
+        let is_right = warning.map_or(warnings.is_null(), |text| {
+            warnings.to_string().contains(text)
+        });
+        assert!(is_right, "{request}: {warnings}");
+    }
+}
+
+#[tokio::test]
+async fn a_clone_warns_that_it_lacks_pending_changes() {
+    let world = World::with_vm(FeatureLevel::SUPPORTED, true).await;
+    world.configure(json!({"rng": false})).await.ok();
+    let job = world
+        .post("/v1/guests/db/clone", json!({"name": "copy"}))
+        .await
+        .ok();
+    assert!(job["warnings"].to_string().contains("pending"), "{job}");
+}

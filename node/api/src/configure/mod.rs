@@ -1,5 +1,7 @@
 //! Changes any set of a VM's settings, or none of them (`docs/spec/settings.md`).
 
+mod warnings;
+
 use axum::http::StatusCode;
 use axum::response::Response;
 use godwit_control_plane::feature_level::requirement;
@@ -112,29 +114,7 @@ impl<'a> Change<'a> {
             }
             _ => self.commit_parts(api, asked, WHOLE, &parts).await?,
         };
-        if let Some(warning) = boot_warning(&guest, &config.template) {
-            api.access.warn(warning);
-        }
-        for path in new_boot_files(&guest, &config.template) {
-            if matches!(api.cluster.allows(path.clone()).await, Ok(false)) {
-                let name = &guest.meta.name;
-                api.access.warn(format!("{path} does not exist on this node; VM {name} can boot only on a node that has it"));
-            }
-        }
-        for warning in maximum_warnings(&guest, &config.template) {
-            api.access.warn(warning);
-        }
-        let selector = &config.template.node_selector;
-        if *selector != GuestConfig::of(&guest).template.node_selector
-            && !api.look(|state| {
-                state
-                    .nodes()
-                    .any(|node| !node.is_witness() && node.meta.labels.matches(selector))
-            })
-        {
-            let name = &guest.meta.name;
-            api.access.warn(format!("no node has the firmware and the labels that VM {name} now needs, so it cannot start with these settings"));
-        }
+        warnings::warn(api, &guest, &config.template).await;
         Ok(respond(api, StatusCode::OK, applied, parts.contains(&Part::Policy)).await)
     }
 
@@ -294,6 +274,9 @@ fn check_template(
     before: &GuestTemplate,
     wanted: &GuestTemplate,
 ) -> Result<(), CodedError> {
+    if wanted.firmware.is_some() && wanted.memory_bytes != before.memory_bytes {
+        placing::check_firmware_memory(wanted.memory_bytes)?;
+    }
     let (was_pc, is_pc) = (before.hardware.pc.is_pc(), wanted.hardware.pc.is_pc());
     let is_reordered = wanted.volumes != before.volumes;
     let (code, text, fix) = if was_pc && !is_pc && has_device(wanted, DiskSpec::TPM_STATE) {
@@ -341,82 +324,4 @@ fn has_uefi(template: &GuestTemplate) -> bool {
         template.firmware,
         Some(Firmware::Installed | Firmware::File(_))
     )
-}
-
-/// Only the next start can tell whether the disks suit another way to boot.
-fn boot_warning(guest: &Guest, wanted: &GuestTemplate) -> Option<String> {
-    let before = GuestConfig::of(guest).template;
-    let first = |template: &GuestTemplate| {
-        let mut ids = template.volumes.iter().map(|disk| disk.id.clone());
-        ids.find(|id| DiskSpec::device_state(id).is_none())
-    };
-    let needs = |template: &GuestTemplate| match &template.firmware {
-        Some(Firmware::Bios) => Some("a boot loader for a BIOS"),
-        Some(_) => Some("a boot loader for UEFI"),
-        None if template.boot.is_test_guest() => None,
-        None => match &template.boot.kernel {
-            Kernel::File(path) if path != Kernel::FIRST_DISK => None,
-            _ => Some("a Linux kernel"),
-        },
-    };
-    let (name, needed) = (&guest.meta.name, needs(wanted)?);
-    if needs(&before) == Some(needed) && first(&before) == first(wanted) {
-        return None;
-    }
-    let mut warning = match first(wanted) {
-        Some(disk) => format!("VM {name} now boots from {disk} first, which needs {needed} there"),
-        None => format!("VM {name} has no disk to boot from"),
-    };
-    if has_uefi(wanted) && !has_device(wanted, DiskSpec::UEFI_VARIABLES) {
-        warning += &format!(
-            "; without a 1 MiB disk with the ID {}, it keeps no boot entries",
-            DiskSpec::UEFI_VARIABLES
-        );
-    }
-    Some(warning)
-}
-
-/// The files of the host that the VM boots from only after the change.
-fn new_boot_files(guest: &Guest, wanted: &GuestTemplate) -> Vec<String> {
-    let files = |template: &GuestTemplate| {
-        let mut files = Vec::new();
-        if let Kernel::File(path) = &template.boot.kernel
-            && path != Kernel::FIRST_DISK
-        {
-            files.push(path.clone());
-        }
-        files.extend(template.boot.initrd.clone());
-        if let Some(Firmware::File(path)) = &template.firmware {
-            files.push(path.clone());
-        }
-        files
-    };
-    let (before, mut added) = (files(&GuestConfig::of(guest).template), files(wanted));
-    added.retain(|path| !before.contains(path));
-    added
-}
-
-/// A VM may outgrow its maxima with a restart, so only a new one that is too small is a mistake.
-fn maximum_warnings(guest: &Guest, wanted: &GuestTemplate) -> Vec<String> {
-    let (old, new) = (GuestConfig::of(guest).template.hardware, &wanted.hardware);
-    let maxima = [
-        (
-            "vCPUs",
-            old.max_vcpus.into(),
-            new.max_vcpus.into(),
-            wanted.vcpus.into(),
-        ),
-        (
-            "memory",
-            old.max_memory_bytes,
-            new.max_memory_bytes,
-            wanted.memory_bytes,
-        ),
-    ];
-    let name = &guest.meta.name;
-    maxima
-        .into_iter()
-        .filter(|(_, old, new, size)| old != new && (1..*size).contains(new))
-        .map(|(what, ..)| format!("the maximum for the {what} of VM {name} is below its size, and is raised to it at each start"))
-        .collect()
 }
