@@ -67,15 +67,16 @@ async fn a_change_of_voters_whose_leader_is_lost_is_ended_by_the_next() {
     hub.join(4).await;
     hub.leader().await.transfer_leader(node(1)).await.unwrap();
     let old = hub.leader_among(&[1]).await;
-    // The change has two steps. The leader that was asked for it is lost between them.
-    hub.delay(10);
+    hub.caught_up(4).await;
+    // The change has two steps. The first cannot commit without 3 or 4, so its leader is lost before the second.
+    hub.part(&[1, 2]);
     let second = hub.replica(2);
     tokio::select! {
         ended = old.set_voters([node(2), node(3), node(4)].into()) => panic!("{ended:?}"),
         _ = role_where(&second, |role| role.becoming.is_some()) => {}
     }
-    hub.delay(0);
     hub.stop(1).await;
+    hub.heal();
     let new = hub.leader().await;
     let half = role_where(&new, |role| role.becoming.is_some()).await;
     new.set_voters(half.becoming.unwrap()).await.unwrap();
