@@ -73,10 +73,12 @@ fn try_all(phase: &str) {
             "program" => Err(Command::new(what).exec()),
             _ => continue,
         };
-        match tried {
-            Ok(()) => eprintln!("TRIED {phase} {kind} {what}: done"),
-            Err(error) => eprintln!("TRIED {phase} {kind} {what}: refused: {error}"),
-        }
+        let line = match tried {
+            Ok(()) => format!("TRIED {phase} {kind} {what}: done\n"),
+            Err(error) => format!("TRIED {phase} {kind} {what}: refused: {error}\n"),
+        };
+        // One write, because the daemon may log to the same file.
+        eprint!("{line}");
     }
 }
 
