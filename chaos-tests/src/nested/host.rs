@@ -49,7 +49,7 @@ use super::image::{self, GUEST_INITRD, HostContent, ImageError, LOADED_GUEST_INI
 
 const HERE_INIT: &str = include_str!("../../nested/here-init.sh");
 
-/// Attempts at booting; an emulator under load sometimes needs a second one.
+/// QEMU sometimes stalls under load. A second boot hides no bug, because Godwit has not run yet.
 const BOOT_ATTEMPTS: u32 = 2;
 const BOOT_LIMIT: Duration = Duration::from_secs(120);
 /// A boot no slower than this means a machine on which limits hold as given.
@@ -129,10 +129,8 @@ pub enum HostError {
 }
 
 impl HostError {
-    /// Whether the machine itself is at fault, so that whatever ran in it may be
-    /// tried once more on another one. The emulator now and then loses a timer
-    /// interrupt, and then the machine stands still; or it puts a guest where its
-    /// host was (see `nested/diagnose.sh`).
+    /// Whether the host is unusable. QEMU sometimes loses a timer interrupt, which stalls the host, or gives a guest the host's
+    /// state (see `nested/diagnose.sh`).
     #[must_use]
     pub fn is_host_lost(&self) -> bool {
         match self {

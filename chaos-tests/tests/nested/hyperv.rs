@@ -9,8 +9,7 @@ use godwit_chaos_tests::nested::{Assets, Carried, Host, HostSpec};
 
 use super::scripts::run_in_new_host;
 use super::{
-    MAX_HOSTS, VMM_TESTS, all_passed, available, built, chain, godwit_binary, program, say,
-    skipped, vmm_tests,
+    VMM_TESTS, all_passed, available, built, chain, godwit_binary, program, say, skipped, vmm_tests,
 };
 
 const SCRIPT: &str = "/opt/godwit/hyperv.sh";
@@ -59,7 +58,7 @@ fn the_programs_of_kvm_unit_tests_pass_as_under_qemu() {
     let Some(mut host) = boot(spec.clone()) else {
         return;
     };
-    let (mut hosts, mut failed) = (1, Vec::new());
+    let mut failed = Vec::new();
     for name in names.split(',') {
         let command = format!(
             "ln -sf qemu /bin/qemu-system-x86_64; \
@@ -67,16 +66,12 @@ fn the_programs_of_kvm_unit_tests_pass_as_under_qemu() {
              {VMM_TESTS} --ignored --nocapture --quiet every_check_that_passes_under_qemu || \
              diff /suite/{name}.qemu-kvm /suite/{name}.kvm"
         );
-        let output = loop {
-            match host.run(&command, LIMIT) {
-                Ok(output) => break output.text(),
-                // The program `emulator` sometimes trips an assertion in the QEMU that emulates the host.
-                Err(error) if error.is_host_lost() && hosts < MAX_HOSTS => {
-                    say(&format!("{name}: trying again on another host: {error}"));
-                    hosts += 1;
-                    host = boot(spec.clone()).expect("the assets were available before");
-                }
-                Err(error) => panic!("{name}: {}", chain(&error)),
+        let output = match host.run(&command, LIMIT) {
+            Ok(output) => output.text(),
+            // The program `emulator` sometimes trips an assertion in the QEMU that emulates the host.
+            Err(error) => {
+                host = boot(spec.clone()).expect("the assets were available before");
+                format!("{name}: {}", chain(&error))
             }
         };
         say(&output);

@@ -34,7 +34,6 @@ mod own_tests;
 mod scripts;
 mod vhost;
 
-use std::collections::VecDeque;
 use std::error::Error;
 use std::io::Write;
 use std::path::PathBuf;
@@ -51,9 +50,6 @@ use serde_json::Value;
 const BOOT: Duration = Duration::from_secs(120);
 const STEP: Duration = Duration::from_secs(90);
 const QUERY: Duration = Duration::from_secs(20);
-/// How often the emulator may be at fault before it counts as a failure.
-const MAX_HOSTS: u32 = 9;
-
 const BUILD: Duration = Duration::from_secs(1800);
 
 /// What is wrong is an error and no panic, so that the other steps still run.
@@ -157,50 +153,43 @@ fn run_guests_with(cpus: u32) {
     assert!(failures.is_empty(), "{}", failures.join("\n\n"));
 }
 
-/// Every step runs, whatever became of the others; returns what failed. A step is repeated only if QEMU has lost
-/// the emulated host itself (see `nested::host`).
+/// Runs each step once, and returns the failures. A lost host fails its step, because Godwit may be the cause.
 fn run_steps(
     cpus: u32,
-    mut steps: VecDeque<(&'static str, Step)>,
+    steps: Vec<(&'static str, Step)>,
     assets: &Assets,
     spec: &HostSpec,
     vmm: Vmm,
 ) -> Vec<String> {
-    let mut failures = Vec::new();
-
-    for host_number in 1..=MAX_HOSTS {
-        let host = match boot(assets, spec) {
-            Ok(host) => host,
-            Err(error) => return vec![chain(&error)],
-        };
-        while let Some(&(name, step)) = steps.front() {
-            let started = Instant::now();
-            let result = step(&host, vmm, cpus);
-            let took = started.elapsed().as_secs_f64();
-            let verdict = if result.is_ok() { "ok" } else { "FAILED" };
-            say(&format!(
-                "nested: {vmm} guest with {cpus} CPUs {name}: {verdict} ({took:.1} s)"
-            ));
-            if let Err(error) = result {
-                let text = chain(&*error);
-                let host_lost = error.downcast_ref().is_some_and(HostError::is_host_lost);
-                if host_lost && spec.place == Place::Emulated && host_number < MAX_HOSTS {
-                    say(&format!("nested: trying again on another host: {text}"));
-                    break;
-                }
-                failures.push(format!("{cpus} CPUs, {name}: {text}"));
+    let (mut failures, mut host) = (Vec::new(), None);
+    for (name, step) in steps {
+        let booted = match host.take().map_or_else(|| boot(assets, spec), Ok) {
+            Ok(booted) => booted,
+            Err(error) => {
+                failures.push(chain(&error));
+                break;
             }
-            steps.pop_front();
+        };
+        let started = Instant::now();
+        let result = step(&booted, vmm, cpus);
+        let took = started.elapsed().as_secs_f64();
+        let verdict = if result.is_ok() { "ok" } else { "FAILED" };
+        say(&format!(
+            "nested: {vmm} guest with {cpus} CPUs {name}: {verdict} ({took:.1} s)"
+        ));
+        if let Err(error) = result {
+            failures.push(format!("{cpus} CPUs, {name}: {}", chain(&*error)));
+            if error.downcast_ref().is_some_and(HostError::is_host_lost) {
+                continue;
+            }
         }
-        if steps.is_empty() {
-            break;
-        }
+        host = Some(booted);
     }
     failures
 }
 
 /// What guests with `cpus` processors are to do.
-fn chosen_steps(cpus: u32) -> VecDeque<(&'static str, Step)> {
+fn chosen_steps(cpus: u32) -> Vec<(&'static str, Step)> {
     let only = std::env::var("GODWIT_NESTED_ONLY").ok();
     let chosen = |cpus| {
         let usual = STEPS.iter().filter(|step| only.is_some() || step.2 == cpus);

@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use godwit_chaos_tests::nested::vmm::GODWIT;
-use godwit_chaos_tests::nested::{Assets, Carried, Host, HostError, HostSpec, external};
+use godwit_chaos_tests::nested::{Assets, Carried, Host, HostSpec, external};
 
-use super::{MAX_HOSTS, StepResult, available, built, chain, ensure, program, say};
+use super::{StepResult, available, built, chain, ensure, program, say};
 
 /// Programs that some tests start, where this machine has them.
 const TOOLS: [&str; 9] = [
@@ -45,39 +45,25 @@ fn tests_that_are_named_pass_in_the_emulated_host() {
     assert!(failures.is_empty(), "{}", failures.join("\n\n"));
 }
 
-/// Runs the tests one by one; returns what failed. One whose host was lost runs again in a new one; after one that
-/// failed there is a new one too, as it may have left something behind.
+/// Runs the tests one by one, and returns the failures. A test that fails may leave something behind, so its host is replaced.
 fn run(names: &[String], godwit: &Path, assets: &Assets, spec: &HostSpec) -> Vec<String> {
-    let mut failures = Vec::new();
-    let mut host = None;
-    let mut hosts = 0;
+    let (mut failures, mut host) = (Vec::new(), None);
     for name in names {
-        loop {
-            let booted = match host.take().map_or_else(|| Host::boot(assets, spec), Ok) {
-                Ok(booted) => booted,
-                Err(error) => {
-                    failures.push(chain(&error));
-                    return failures;
-                }
-            };
-            let started = Instant::now();
-            let result = passes(&booted, godwit, name);
-            let took = started.elapsed().as_secs_f64();
-            let verdict = if result.is_ok() { "ok" } else { "FAILED" };
-            say(&format!("nested: {name}: {verdict} ({took:.1} s)"));
-            match result {
-                Ok(()) => host = Some(booted),
-                Err(error) => {
-                    let lost = error.downcast_ref().is_some_and(HostError::is_host_lost);
-                    if lost && hosts < MAX_HOSTS {
-                        hosts += 1;
-                        say(&format!("nested: trying again on another host: {error}"));
-                        continue;
-                    }
-                    failures.push(format!("{name}: {}", chain(&*error)));
-                }
+        let booted = match host.take().map_or_else(|| Host::boot(assets, spec), Ok) {
+            Ok(booted) => booted,
+            Err(error) => {
+                failures.push(chain(&error));
+                break;
             }
-            break;
+        };
+        let started = Instant::now();
+        let result = passes(&booted, godwit, name);
+        let took = started.elapsed().as_secs_f64();
+        let verdict = if result.is_ok() { "ok" } else { "FAILED" };
+        say(&format!("nested: {name}: {verdict} ({took:.1} s)"));
+        match result {
+            Ok(()) => host = Some(booted),
+            Err(error) => failures.push(format!("{name}: {}", chain(&*error))),
         }
     }
     failures

@@ -8,29 +8,18 @@ use godwit_chaos_tests::nested::{Assets, Host, HostError, HostSpec};
 use super::{QUERY, chain, say};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-const MAX_ATTEMPTS: u32 = 3;
 
-/// Returns the output of a command that must succeed. It is repeated only if the host itself is lost.
+/// Returns the output of a command that must succeed.
 pub(super) fn run_in_new_host(
     assets: &Assets,
     spec: &HostSpec,
     command: &str,
     limit: Duration,
 ) -> String {
-    let mut attempt = 1;
-    loop {
-        match Host::boot(assets, spec).and_then(|host| run(&host, command, limit)) {
-            Ok(output) => {
-                say(&output);
-                return output;
-            }
-            Err(error) if error.is_host_lost() && attempt < MAX_ATTEMPTS => {
-                say(&format!("trying again on another host: {error}"));
-                attempt += 1;
-            }
-            Err(error) => panic!("{}", chain(&error)),
-        }
-    }
+    let output = Host::boot(assets, spec).and_then(|host| run(&host, command, limit));
+    let output = output.unwrap_or_else(|error| panic!("{}", chain(&error)));
+    say(&output);
+    output
 }
 
 /// Polls, so that a frozen host is noticed long before `limit`.
