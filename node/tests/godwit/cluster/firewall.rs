@@ -80,24 +80,15 @@ fn isolation_and_security_groups_follow_a_vm_through_a_migration_and_a_failover(
             .skip(1)
             .any(|rest| rest.starts_with(|first| matches!(first, '1'..='9')))
     };
+    // The filters learn its address while the other project's client is failing.
+    let cmdline = format!("{sender}ip:10.86.0.4/16");
+    let options = "--net default,ip=10.86.0.4 --no-start";
+    cluster.create_with("red/client", &cmdline, options);
     create(&cluster, "blue/client", 3, sender);
     prints("reason=no-arp-reply");
     assert!(!has_received(&cluster));
-    create(&cluster, "red/client", 4, sender);
-    // A client tries once per boot, which may be too early or too slow. The first attempt is that of `blue`.
-    let mut attempts = 1;
-    cluster.until("a VM of the same project reaches it", |cluster| {
-        if has_received(cluster) {
-            return Some(());
-        }
-        let text = output(cluster);
-        let ended = text.matches("no-arp-reply").count() + text.matches("net-bench size=").count();
-        if ended > attempts {
-            cluster.run(0, "vm reset red/client");
-            attempts = ended;
-        }
-        None
-    });
+    cluster.run(0, "vm start red/client");
+    cluster.until("a VM of the same project reaches it", has_received);
 
     cluster.kill(1 - at);
     assert!(!answers(&socket, "10.86.0.2:7"), "without a daemon");

@@ -27,7 +27,8 @@ const HEADER: u64 = 12;
 
 const MS: u64 = 1_000_000;
 const ASK_AGAIN: u64 = 100 * MS;
-const GIVE_UP: u64 = 3_000 * MS;
+/// A count and not a time, so that a stalled vCPU loses none of its requests.
+const MAX_ARP_REQUESTS: u32 = 30;
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 struct Counts {
@@ -44,7 +45,7 @@ struct Counts {
 
 enum Bench {
     Resolve {
-        since: u64,
+        requests: u32,
         ask: u64,
     },
     Send {
@@ -113,9 +114,15 @@ impl NetTask {
             options,
             counts: Counts::default(),
             reported: Counts::default(),
-            bench: options
-                .bench
-                .map(|bench| (bench, Bench::Resolve { since: 0, ask: 0 })),
+            bench: options.bench.map(|bench| {
+                (
+                    bench,
+                    Bench::Resolve {
+                        requests: 0,
+                        ask: 0,
+                    },
+                )
+            }),
             resolved: None,
             every,
             report: 0,
@@ -278,17 +285,10 @@ impl NetTask {
 
     fn run_bench(&mut self, cpu: &CpuBlock, now: u64, options: NetBench, bench: Bench) -> Next {
         match bench {
-            Bench::Resolve { since: 0, .. } => {
-                self.bench = Some((
-                    options,
-                    Bench::Resolve {
-                        since: now,
-                        ask: now,
-                    },
-                ));
-                Next::Busy
-            }
-            Bench::Resolve { since, mut ask } => {
+            Bench::Resolve {
+                mut requests,
+                mut ask,
+            } => {
                 if let Some((ip, mac)) = self.resolved
                     && ip == options.to
                 {
@@ -304,7 +304,7 @@ impl NetTask {
                     ));
                     return Next::Busy;
                 }
-                if now - since > GIVE_UP {
+                if now >= ask && requests == MAX_ARP_REQUESTS {
                     line!(
                         cpu,
                         "error net-bench={} reason=no-arp-reply",
@@ -314,9 +314,9 @@ impl NetTask {
                 }
                 if now >= ask {
                     self.ask(options.to);
-                    ask = now + ASK_AGAIN;
+                    (requests, ask) = (requests + 1, now + ASK_AGAIN);
                 }
-                self.bench = Some((options, Bench::Resolve { since, ask }));
+                self.bench = Some((options, Bench::Resolve { requests, ask }));
                 Next::At(ask)
             }
             Bench::Send {
@@ -325,7 +325,7 @@ impl NetTask {
                 mut sent,
                 received,
             } => {
-                if now - begin >= options.duration * MS {
+                if sent > 0 && now - begin >= options.duration * MS {
                     let received = self.counts.datagrams + self.counts.udp - received;
                     say_bench(cpu, &options, now - begin, sent, received);
                     return Next::Done;
