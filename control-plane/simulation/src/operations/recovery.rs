@@ -59,7 +59,7 @@ impl World {
         self.check_state();
     }
 
-    /// A blocked drain and a stopped roll wait for the operator by design, but must say why. Returns whether there was anything to do.
+    /// A blocked drain or restore and a stopped roll wait for the operator by design, but must say why. Returns whether there was anything to do.
     fn end_maintenance(&mut self) -> bool {
         let before = self.state.revision();
         let roll = self.state.active_roll();
@@ -70,8 +70,10 @@ impl World {
                 .is_some_and(|progress| !progress.waits_for.is_empty())
         };
         let records = self.state.open_records();
-        let records =
-            records.filter(|one| one.kind == Type::Drain || one.kind == Type::Roll && has_stopped);
+        let records = records.filter(|one| {
+            matches!(one.kind, Type::Drain | Type::NodeRestore)
+                || one.kind == Type::Roll && has_stopped
+        });
         for record in Vec::from_iter(records.filter(is_blocked).cloned()) {
             self.cancel(&record);
         }
@@ -98,11 +100,8 @@ impl World {
 
     fn unmet_goals(&self) -> Vec<(Violation, ObjectRef)> {
         let state = &*self.state;
-        // A resync that never ends is `ReplicasNeverRestored`, which some runs expect. A node's restore waits by design
-        // for as long as a VM cannot return.
-        let records = state
-            .open_records()
-            .filter(|one| !matches!(one.kind, Type::Resync | Type::NodeRestore));
+        // A resync that never ends is `ReplicasNeverRestored`, which some runs expect.
+        let records = state.open_records().filter(|one| one.kind != Type::Resync);
         let subjects = unfinished(state)
             .into_iter()
             .map(|(subject, _)| subject)
