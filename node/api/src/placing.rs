@@ -289,8 +289,15 @@ pub(super) fn firmware_memory(bytes: u64) -> u64 {
     bytes.checked_next_multiple_of(MIB).unwrap_or(bytes)
 }
 
-/// Rejects a memory size with which firmware does not boot.
-pub(super) fn check_firmware_memory(bytes: u64) -> Result<(), CodedError> {
+/// Rejects a new memory size for a VM whose next start uses `template`.
+pub(super) fn check_new_memory(template: &GuestTemplate, bytes: u64) -> Result<(), CodedError> {
+    template
+        .firmware
+        .as_ref()
+        .map_or(Ok(()), |_| check_firmware_memory(bytes))
+}
+
+fn check_firmware_memory(bytes: u64) -> Result<(), CodedError> {
     if firmware_memory(bytes) == bytes {
         return Ok(());
     }

@@ -274,8 +274,8 @@ fn check_template(
     before: &GuestTemplate,
     wanted: &GuestTemplate,
 ) -> Result<(), CodedError> {
-    if wanted.firmware.is_some() && wanted.memory_bytes != before.memory_bytes {
-        placing::check_firmware_memory(wanted.memory_bytes)?;
+    if wanted.memory_bytes != before.memory_bytes {
+        placing::check_new_memory(wanted, wanted.memory_bytes)?;
     }
     let (was_pc, is_pc) = (before.hardware.pc.is_pc(), wanted.hardware.pc.is_pc());
     let is_reordered = wanted.volumes != before.volumes;

@@ -15,6 +15,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::device::Queues;
 use godwit_proto::id::{MigrationId, Revision};
 use godwit_proto::migrate::{Terms, Transport};
+use godwit_proto::settings::GuestConfig;
 use schemars::JsonSchema;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
@@ -98,8 +99,8 @@ pub(in super::super) async fn begin(
             movable(guest)?;
         }
         if let Some(wanted) = request.size {
-            if let (Some(bytes), Some(_)) = (wanted.memory_bytes, &guest.template.firmware) {
-                placing::check_firmware_memory(bytes)?;
+            if let Some(bytes) = wanted.memory_bytes {
+                placing::check_new_memory(&GuestConfig::of(guest).template, bytes)?;
             }
             let size = NewSize {
                 vcpus: wanted.vcpus,

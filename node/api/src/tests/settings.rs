@@ -328,6 +328,15 @@ async fn no_route_shrinks_a_vm_below_what_its_firmware_needs() {
 }
 
 #[tokio::test]
+async fn a_resize_with_a_migration_respects_firmware_that_is_still_pending() {
+    let world = World::with_vm(FeatureLevel::SUPPORTED, true).await;
+    world.configure(json!({"firmware": "bios"})).await.ok();
+    let request = json!({"size": {"memory_bytes": 64 << 20}});
+    let answer = world.post("/v1/guests/db/migrate", request).await;
+    answer.has_code(RequestInvalid).says("at least 128 MiB");
+}
+
+#[tokio::test]
 async fn settings_that_may_prevent_the_next_start_get_a_warning() {
     let huge_pages = json!({"huge_pages": "2m", "hardware": {"balloon": false}});
     for (start, request, warning) in [
