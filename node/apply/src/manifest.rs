@@ -131,9 +131,9 @@ pub(crate) struct VmSpec {
     /// Whether it was exported with a pending change, so that its other fields show the values from before that.
     #[serde(skip)]
     pub(crate) has_pending: bool,
-    /// Whether it was exported from a VM whose queues follow its vCPUs.
+    /// Whether it was exported from a VM whose number of queues only happens to be the automatic one.
     #[serde(skip)]
-    pub(crate) had_auto_queues: bool,
+    pub(crate) had_fixed_queues: bool,
 }
 
 impl VmSpec {
@@ -422,7 +422,7 @@ fn object(file: &str, kind: Kind, node: &Node, project: &str) -> Result<Object, 
         spec.map_err(|error| Mistake::new(line, error.to_string(), "correct the value"))?;
     if let Spec::Vm(vm) = &mut spec {
         vm.has_pending = node.field("pending").is_some();
-        vm.had_auto_queues = node.field("queues_auto").and_then(Node::text) == Some("true");
+        vm.had_fixed_queues = node.field("queues_fixed").and_then(Node::text) == Some("true");
     }
     Ok(Object {
         kind,

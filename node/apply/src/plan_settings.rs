@@ -72,7 +72,7 @@ impl Settings<'_> {
         for name in ["boot.kernel", "boot.initrd", "boot.cmdline"] {
             repeat_with(name, "firmware");
         }
-        // Released daemons show the number of queues, but not whether it follows the vCPUs.
+        // An export shows automatic queues as their number.
         if !is_live {
             repeat_with("queues", "vcpus");
         }

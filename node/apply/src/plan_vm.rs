@@ -108,16 +108,15 @@ pub(crate) fn merged(mut labels: LabelMap, settings: &Values) -> LabelMap {
 
 /// A new VM without its disks, whose volumes may not exist yet.
 fn new(object: &Object, spec: &VmSpec, devices: &Devices) -> Result<CreateGuest, CodedError> {
-    // An export omits a single queue, but the default is one per vCPU.
-    let has_one_queue = object.status.is_export && spec.number("vcpus") > Some(1);
-    // It shows automatic queues as their number. Another number is the user's.
+    // An export shows automatic queues as their number, and omits a single queue.
     let vcpus = spec.number("vcpus").and_then(|count| count.try_into().ok());
     let automatic = u64::from(Queues::PerVcpu.count(vcpus.unwrap_or(1)));
+    let is_export = object.status.is_export;
     let is_auto =
-        spec.had_auto_queues && spec.number("queues").is_none_or(|count| count == automatic);
+        is_export && !spec.had_fixed_queues && spec.number("queues").unwrap_or(1) == automatic;
     let request = CreateGuest {
         networks: devices.nics.clone(),
-        queues: (has_one_queue && !is_auto).then_some(1),
+        queues: (is_export && !is_auto).then_some(1),
         ..CreateGuest::new(&object.name)
     };
     request.with_settings(&spec.settings.only(|setting| {

@@ -206,7 +206,7 @@ pub(crate) const VM: Record = Record {
         "usage",
         "protection",
         "pending",
-        "queues_auto",
+        "queues_fixed",
         "pause_requested",
         "rebooting",
         "stop",

@@ -140,7 +140,9 @@ fn view(
             .map(|group| group.meta.name.clone())
             .collect(),
         queues: Some(template.queue_count()).filter(|count| *count > 1),
-        queues_auto: template.queues == Queues::PerVcpu,
+        // Absent for an ordinary VM, because a released `godwit apply` rejects an export with an unknown field.
+        queues_fixed: template.queues != Queues::PerVcpu
+            && template.queue_count() == Queues::PerVcpu.count(template.vcpus),
         rng: template.rng,
         guest_agent: template.guest_agent,
         pc: super::hardware::pc(template),

@@ -86,14 +86,22 @@ fn a_vm_that_is_created_from_its_export_keeps_automatic_or_fixed_queues() {
     daemon.fake.raise_level();
     let directory = tempfile::tempdir().unwrap();
     let export = directory.path().join("web.yaml");
-    for (option, expected) in [("auto", 0), ("1", 1), ("2", 2)] {
+    for (vcpus, queues) in [(1, 0), (1, 1), (2, 0), (2, 1), (2, 2)] {
+        let option = if queues == 0 {
+            "auto"
+        } else {
+            &queues.to_string()
+        };
         daemon.ok(&format!(
-            "vm create web --vcpus 2 --queues {option} --no-start"
+            "vm create web --vcpus {vcpus} --queues {option} --no-start"
         ));
-        std::fs::write(&export, daemon.ok("vm show web -o yaml")).unwrap();
+        let yaml = daemon.ok("vm show web -o yaml");
+        // Release 0.2.0 cannot apply an export with this field.
+        assert_eq!(yaml.contains("queues_fixed"), queues == vcpus, "{yaml}");
+        std::fs::write(&export, yaml).unwrap();
         daemon.ok("vm delete web --yes");
         daemon.ok(&format!("apply -f {}", export.display()));
-        assert_eq!(daemon.json("vm settings web")["queues"], expected);
+        assert_eq!(daemon.json("vm settings web")["queues"], queues);
         daemon.ok("vm delete web --yes");
     }
 }
