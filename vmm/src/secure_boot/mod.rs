@@ -45,26 +45,29 @@ pub enum SecureBootError {
     Variables(&'static str),
 }
 
-/// Checks that this host can start a new VM with Secure Boot and the OVMF code at `firmware`. The first call for a file
-/// decompresses a part of it.
+/// Checks that this host can start a new VM with Secure Boot and the OVMF code at `firmware`. Daemons ask every few seconds,
+/// so the files are read again only when one of them has changed.
 ///
 /// # Errors
 /// What the host lacks.
 pub fn probe(firmware: &Path) -> Result<(), SecureBootError> {
-    type Checked = ((PathBuf, SystemTime), Result<(), SecureBootError>);
-    static LAST: Mutex<Option<Checked>> = Mutex::new(None);
+    type Version = (PathBuf, [Option<SystemTime>; 3]);
+    static LAST: Mutex<Option<(Version, Result<(), SecureBootError>)>> = Mutex::new(None);
 
+    let modified = |path: &Path| path.metadata().and_then(|file| file.modified()).ok();
+    let [debian, suse] = TEMPLATES.map(Path::new);
+    let version = (firmware.to_owned(), [firmware, debian, suse].map(modified));
+    let mut last = LAST.lock().unwrap_or_else(PoisonError::into_inner);
+    if let Some((_, result)) = last.as_ref().filter(|(checked, _)| *checked == version) {
+        return *result;
+    }
+    // These errors are not remembered: a read may succeed the next time.
     variables::missing_keys(
         &empty_variable_store(),
         || template(&OpenedFiles::default()),
     )?;
-    let file = open_file(firmware)?;
-    let version = (firmware.to_owned(), file.metadata()?.modified()?);
-    let mut last = LAST.lock().unwrap_or_else(PoisonError::into_inner);
-    match &*last {
-        Some((checked, result)) if *checked == version => *result,
-        _ => last.insert((version, check_code(&read(file)?))).1,
-    }
+    let result = check_code(&read(open_file(firmware)?)?);
+    last.insert((version, result)).1
 }
 
 /// Whether the UEFI variables in `store` have a platform key, and do not disable Secure Boot.

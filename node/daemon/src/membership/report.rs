@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use godwit_control_plane::state::State;
-use godwit_network::{BRIDGE, Config, NatNetwork, Range};
+use godwit_network::{BRIDGE, Config, Range};
 use godwit_peers::identity::Credentials;
 use godwit_proto::cluster::{Capacity, Command, Labels, NodeCommand, NodeCpu, NodeReport};
 use godwit_proto::codes::{CodedError, ErrorCode};
@@ -191,7 +191,7 @@ impl Reporter {
                 range: self.log.with_state(|state| Range::of(state.networks())),
                 ..Config::new(self.cluster.to_string())
             };
-            NatNetwork::check(&config).is_ok()
+            self.nat_activation.check_host(&config).is_ok()
         })
     }
 

@@ -210,10 +210,10 @@ impl Nat {
 
     /// Finds out whether this node can have the network when a guest needs it.
     async fn look(&mut self) {
-        let config = self.config.clone();
-        match spawn_blocking(move || NatNetwork::check(&config)).await {
+        let (config, activation) = (self.config.clone(), self.presence.clone());
+        match spawn_blocking(move || activation.check_host(&config)).await {
             Ok(Ok(())) => self.presence.can_come(),
-            Ok(Err(error)) => self.lack(error.coded()),
+            Ok(Err(error)) => self.lack(error),
             Err(error) => self.tell(format!("cannot check the NAT network: {error}")),
         }
     }

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use godwit_network::BRIDGE;
+use godwit_network::{BRIDGE, Config, NatNetwork, Range};
 use godwit_proto::cluster::MachineNet;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::GuestId;
@@ -17,6 +17,8 @@ use crate::threads::locked;
 const PATIENCE: Duration = Duration::from_secs(15);
 /// How long a migration waits for the firewall. A drain matters more than its VMs' connections.
 const FIREWALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a successful check counts. It runs five programs, and a daemon needs its result several times as it starts.
+const CHECK_LIFETIME: Duration = Duration::from_secs(5);
 
 /// Shared by the keeper of the network and those who need it.
 #[derive(Default)]
@@ -25,6 +27,7 @@ pub(crate) struct NatActivation {
     changed: Condvar,
     called: Notify,
     table_changed: Notify,
+    last_passed_check: Mutex<Option<(Range, Instant)>>,
     pub(super) owners: AppliedOwners,
 }
 
@@ -176,6 +179,27 @@ impl NatActivation {
         self.is_possible() || !has_failed && check()
     }
 
+    /// Checks whether this host can have the network. Blocks.
+    pub(crate) fn check_host(&self, config: &Config) -> Result<(), CodedError> {
+        self.unless_just_passed(config.range, || {
+            NatNetwork::check(config).map_err(|error| error.coded())
+        })
+    }
+
+    fn unless_just_passed(
+        &self,
+        range: Range,
+        check: impl FnOnce() -> Result<(), CodedError>,
+    ) -> Result<(), CodedError> {
+        let mut last = locked(&self.last_passed_check);
+        if last.is_none_or(|(checked, at)| checked != range || at.elapsed() >= CHECK_LIFETIME) {
+            *last = None;
+            check()?;
+            *last = Some((range, Instant::now()));
+        }
+        Ok(())
+    }
+
     /// The generation of the firewall table, if the network is up.
     pub(crate) fn table_generation(&self) -> Option<u64> {
         let known = self.known();
@@ -245,6 +269,24 @@ mod tests {
         assert!(!nat.is_possible_or(|| true));
         nat.can_come();
         assert!(nat.is_possible_or(|| false));
+    }
+
+    #[test]
+    fn a_check_is_repeated_after_a_failure_for_another_subnet_and_when_it_is_old() {
+        let nat = NatActivation::default();
+        let [first, second] = ["10.1.0.0/16", "10.2.0.0/16"].map(|text| text.parse().unwrap());
+        let fails = || Err(CodedError::new(ErrorCode::Tap, "no nft"));
+        assert!(nat.unless_just_passed(first, fails).is_err());
+        assert!(nat.unless_just_passed(first, fails).is_err());
+        for (range, age, is_repeated) in [
+            (first, Duration::ZERO, false),
+            (second, Duration::ZERO, true),
+            (first, CHECK_LIFETIME, true),
+        ] {
+            nat.unless_just_passed(first, || Ok(())).unwrap();
+            locked(&nat.last_passed_check).as_mut().unwrap().1 -= age;
+            assert_eq!(nat.unless_just_passed(range, fails).is_err(), is_repeated);
+        }
     }
 
     #[test]
