@@ -3,6 +3,7 @@
 // operation's subject in `collection` stands in.
 
 import { may, mayOperate } from './access.js';
+import { count } from './format.js';
 import { db, need, until } from './store.js';
 
 /** @typedef {import('godwit-api').components['schemas']['Failure']} Failure */
@@ -35,6 +36,13 @@ export const records = () => (hasRecords() && need('operation-records') ? db['op
  * @type {(collection: string, subject: Record<string, any>) => Record<string, any>}
  */
 export const recordOf = (collection, subject) => records()?.get(subject.id) ?? derive(collection, subject);
+
+/** The bar of a running drain, and its label. @type {(drain: Record<string, any>) => { share: number, text: string }} */
+export function drainProgress(drain) {
+  const { guests_moved: moved = 0, guests_total: total } = drain;
+  const percent = recordOf('operations', drain).percent ?? (total ? 100 * moved / total : 0);
+  return { share: percent / 100, text: total === undefined ? 'Migrating VMs' : `${moved} of ${count(total, 'VM')} migrated` };
+}
 
 /** The subjects whose operations have not ended. @type {(collection: string) => Record<string, any>[]} */
 export const unfinished = (collection) => [...db[collection].values()].filter((subject) => !recordOf(collection, subject).ended);

@@ -5,7 +5,7 @@ import * as api from '../api.js';
 import { h } from '../dom.js';
 import { bytes, count, percent, span } from '../format.js';
 import { aboard, berths } from '../memory-strip.js';
-import { cancelPath, recordOf } from '../operation.js';
+import { cancelPath, drainProgress, recordOf } from '../operation.js';
 import { changed, db } from '../store.js';
 import { act, bar, button, failed, icon, link, sentence, to } from '../ui.js';
 import { since } from './overview.js';
@@ -161,13 +161,14 @@ export default function drain([name]) {
       const stopped = plan.steps.filter((step) => step.offline && !hasMigrated(step)).length;
       const here = stopped + [...db.guests.values()].filter((guest) => guest.node?.id === one.id).length;
       const done = new Set(moves.filter((move) => move.phase === 'completed').map((move) => move.guest.id)).size;
+      const progress = running && drainProgress(operation);
       const blockers = running ? operation.blockers : operation ? [] : plan.blocked;
       const rest = running ? remaining(plan.steps, moves, db.settings.migrations_per_node) : 0;
       const longest = Math.max(0, ...plan.steps.map((step) => step.forecast?.blackout_ms ?? 0));
 
       const title = isDrained ? `${one.name} is drained` : running ? `Draining ${one.name}` : here ? `Drain ${one.name}?` : `${one.name} has no VMs`;
       const text = isDrained ? `${count(done, 'VM')} migrated in ${span(Date.parse(record.ended) - Date.parse(record.created))}. The node stays cordoned until you migrate the VMs back or uncordon it.`
-        : running ? `${done} of ${count(done + here, 'VM')} migrated${isPaused ? '. Paused: running migrations will finish, but no new ones will start' : rest ? `, about ${span(rest)} left` : ''}.`
+        : running ? `${progress.text}${isPaused ? '. Paused: running migrations will finish, but no new ones will start' : rest ? `, about ${span(rest)} left` : ''}.`
           : !here ? 'There is nothing to migrate.'
             : !view.plan ? 'Planning the drain…'
               : `${count(plan.steps.length, 'VM')} will migrate to other nodes${plan.total_ms ? ` in about ${span(plan.total_ms)}` : ''}. No VM will be stopped.${longest ? ` The longest downtime will be about ${span(longest)}.` : ''}`;
@@ -184,7 +185,7 @@ export default function drain([name]) {
             !isDrained && here ? button(`Drain ${one.name}`, apply, { class: 'primary', disabled: !view.plan }) : null,
           ])),
         view.failure ? failed(view.failure) : null,
-        running ? bar(done / Math.max(1, done + here), `${done} of ${done + here} VMs migrated`, 'big') : null,
+        running ? bar(progress.share, progress.text, 'big') : null,
         isDrained ? null : survival(plan, one),
         held(blockers),
         (running ? (operation.volume_blockers ?? []).map((one) => one.failure.message) : plan.warnings ?? []).map((text) => h('p', { class: 'warn' }, text)),

@@ -2,12 +2,12 @@
 
 import { may } from '../access.js';
 import { h } from '../dom.js';
-import { ago, count, dayOf, span, timeOfDay } from '../format.js';
+import { ago, dayOf, span, timeOfDay } from '../format.js';
 import { entryText, fold } from '../event-log.js';
-import { cancelPath, recordOf, unfinished } from '../operation.js';
+import { cancelPath, drainProgress, recordOf, unfinished } from '../operation.js';
 import { changed, db } from '../store.js';
 import { act, bar, button, icon, isInPlace, to } from '../ui.js';
-import { drainShare, moving, since, why } from './overview.js';
+import { moving, since, why } from './overview.js';
 
 const TONES = {
   'node-lost': 'bad', failed: 'bad', 'failed-over': 'warn', 'migration-aborted': 'warn', 'node-ready': 'ok', 'migration-completed': 'ok', started: 'ok',
@@ -33,9 +33,9 @@ function tasks() {
   if (!drains.length && !moves.length) return h('p', { class: 'empty' }, 'No migrations or drains in progress.');
   return h('ul', { class: 'tasks' },
     drains.map((drain) => {
-      const { gone, left, share } = drainShare(drain);
-      return h('li', { key: drain.id }, icon('move'), h('div', {}, h('a', { href: `${to.node(drain.node)}/drain` }, `Drain of ${drain.node.name}`), h('small', {}, `${gone} of ${count(gone + left, 'VM')} migrated, started ${ago(since(drain.created))}`)),
-        bar(share, `${gone} of ${gone + left} VMs migrated`), recordOf('operations', drain).cancelable && button('Abort', () => act('POST', cancelPath('operations', drain.id), null, `Aborted the drain; ${drain.node.name} stays cordoned`), { 'aria-label': `Abort the drain of ${drain.node.name}` }));
+      const { share, text } = drainProgress(drain);
+      return h('li', { key: drain.id }, icon('move'), h('div', {}, h('a', { href: `${to.node(drain.node)}/drain` }, `Drain of ${drain.node.name}`), h('small', {}, `${text}, started ${ago(since(drain.created))}`)),
+        bar(share, text), recordOf('operations', drain).cancelable && button('Abort', () => act('POST', cancelPath('operations', drain.id), null, `Aborted the drain; ${drain.node.name} stays cordoned`), { 'aria-label': `Abort the drain of ${drain.node.name}` }));
     }),
     moves.map((move) => h('li', { key: move.id }, icon('move'), h('div', {}, h('a', { href: to.move(move) }, `${move.guest.name} ${isInPlace(move) ? 'on' : 'to'} ${move.target.name}`), h('small', {}, `${why(move)}, ${span(since(move.created))} elapsed`)),
       h('span', {}), recordOf('migrations', move).cancelable && button('Cancel', () => act('POST', cancelPath('migrations', move.id), null, `Canceled the migration of ${move.guest.name}`), { 'aria-label': `Cancel the migration of ${move.guest.name}` }))));

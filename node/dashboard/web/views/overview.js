@@ -6,7 +6,7 @@ import { ago, bytes, count, list, percent, span } from '../format.js';
 import { aboard, berths } from '../memory-strip.js';
 import { health, loss } from '../health.js';
 import { nextSteps } from '../next-step.js';
-import { recordOf, unfinished } from '../operation.js';
+import { drainProgress, recordOf, unfinished } from '../operation.js';
 import { quotas } from '../projects.js';
 import { rebalancing } from '../rebalance.js';
 import { roll } from '../roll.js';
@@ -72,20 +72,12 @@ export const why = (move) => {
   return move.reason === 'rebalance' ? 'rebalancing' : `requested by ${move.asked_by}`;
 };
 
-export function drainShare(drain) {
-  const mine = [...db.migrations.values()].filter((move) => move.reason.drain?.operation === drain.id && move.source.id === drain.node.id);
-  const copying = mine.filter((move) => move.offline && !move.ended).length;
-  const left = copying + [...db.guests.values()].filter((guest) => guest.node?.id === drain.node.id).length;
-  const gone = new Set(mine.filter((move) => move.phase === 'completed').map((move) => move.guest.id)).size;
-  return { gone, left, share: gone / Math.max(1, gone + left) };
-}
-
 function drainRow(drain) {
-  const { gone, left, share } = drainShare(drain);
+  const { share, text } = drainProgress(drain);
   return h('li', { key: drain.id }, icon(drain.blockers.length ? 'warn' : 'move'), h('div', {},
     h('a', { href: `${to.node(drain.node)}/drain` }, `Drain of ${drain.node.name}`), recordOf('operations', drain).phase === 'paused' ? ', paused' : '',
-    bar(share, `${gone} of ${gone + left} VMs migrated`),
-    h('small', {}, `${gone} of ${count(gone + left, 'VM')} migrated`, drain.blockers.length ? `; blocked by ${list(drain.blockers.map((one) => one.guest.name))}` : '')));
+    bar(share, text),
+    h('small', {}, text, drain.blockers.length ? `; blocked by ${list(drain.blockers.map((one) => one.guest.name))}` : '')));
 }
 
 function happening() {
