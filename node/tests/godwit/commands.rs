@@ -29,6 +29,7 @@ mod draining;
 #[path = "../../api/src/tests/fake.rs"]
 mod fake;
 mod finding;
+mod following;
 mod guests_ports;
 mod interrupted;
 mod listing;

@@ -19,8 +19,8 @@ pub use self::subject::Subject;
 use crate::{Call, Client, Document, is_transient};
 
 const INTERVAL: Duration = Duration::from_millis(if cfg!(test) { 5 } else { 200 });
-/// Many jobs take only milliseconds, so their first readings come quickly.
-const FIRST_JOB_INTERVAL: Duration = Duration::from_millis(5);
+/// Many jobs and hardware changes take only milliseconds, so their first readings come quickly.
+const SHORT_INTERVAL: Duration = Duration::from_millis(5);
 const MAX_INTERRUPTION: Duration = Duration::from_secs(30);
 
 type Listener = dyn Fn(&CodedError) + Send + Sync;
@@ -109,8 +109,8 @@ impl Follower {
         mut show: impl FnMut(&OperationRecord) -> Result<ControlFlow<()>, CodedError>,
     ) -> Result<Document<OperationRecord>, CodedError> {
         let mut follower = self.clone();
-        if let Subject::Job(_) = subject {
-            follower.first_interval = FIRST_JOB_INTERVAL;
+        if let Subject::Job(_) | Subject::HardwareChange(_) = subject {
+            follower.first_interval = SHORT_INTERVAL;
         }
         let mut reader = Reader::new(self, subject);
         follower.until(|elapsed| {

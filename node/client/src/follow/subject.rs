@@ -3,8 +3,9 @@
 //! There is none below feature level 4, on a daemon of release `2aef8829`, or after the cluster has forgotten it.
 
 use godwit_proto::api::{
-    Job, JobState, Migration, MigrationPhase, MoveState, Node, Operation, OperationRecord,
-    OperationState, OperationStatus, Rebalance, Restore, ReturnState, SkippedVm, Time, Volume,
+    Guest, GuestState, Intent, Job, JobState, Migration, MigrationPhase, MoveState, Node,
+    Operation, OperationRecord, OperationState, OperationStatus, PendingStatus, Rebalance, Restore,
+    ReturnState, SkippedVm, Time, Volume,
 };
 use godwit_proto::cluster::{OperationType, SkipReason, project_name};
 use godwit_proto::codes::{CodedError, ErrorCode};
@@ -34,6 +35,10 @@ pub enum Subject<'a> {
     VolumeMove(&'a Volume, &'a str),
     /// The scrub of a volume, which was read before the scrub was requested.
     Scrub(&'a Volume),
+    /// The reboot of a VM, which has been requested.
+    Reboot(&'a Guest),
+    /// The change of a VM's hardware, which has been requested.
+    HardwareChange(&'a Guest),
     /// The restore of a drained node. Without a record, one that was canceled is not found.
     NodeRestore(&'a Node),
 }
@@ -48,8 +53,8 @@ pub(super) struct Reader<'a> {
 
 impl<'a> Reader<'a> {
     pub(super) fn new(follower: &'a Follower, subject: Subject<'a>) -> Self {
-        let name = |kind: OperationType, volume: &Volume| {
-            let (project, name) = project_name::split(&volume.name);
+        let name = |kind: OperationType, object: &str| {
+            let (project, name) = project_name::split(object);
             project_name::join(project, &format!("{}-{name}", kind.name()))
         };
         let record = match subject {
@@ -58,8 +63,10 @@ impl<'a> Reader<'a> {
             | Subject::Job(id)
             | Subject::Drain(id)
             | Subject::Rebalance(id) => id.into(),
-            Subject::VolumeMove(volume, _) => name(OperationType::VolumeMove, volume),
-            Subject::Scrub(volume) => name(OperationType::Scrub, volume),
+            Subject::VolumeMove(volume, _) => name(OperationType::VolumeMove, &volume.name),
+            Subject::Scrub(volume) => name(OperationType::Scrub, &volume.name),
+            Subject::Reboot(vm) => name(OperationType::Reboot, &vm.name),
+            Subject::HardwareChange(vm) => name(OperationType::HardwareChange, &vm.name),
             Subject::NodeRestore(node) => {
                 format!("{}-{}", OperationType::NodeRestore.name(), node.name)
             }
@@ -83,8 +90,10 @@ impl<'a> Reader<'a> {
         let show = self.client.show::<OperationRecord>(&name).document();
         match (self.follower.read(&show), self.subject) {
             // The name has selected an earlier operation, or this one is over already.
-            (Ok(record), Subject::VolumeMove(..) | Subject::Scrub(_) | Subject::NodeRestore(_))
-                if record.id != name && !record.is_running() =>
+            (Ok(record), subject)
+                if !matches!(subject, Subject::Record(_))
+                    && record.id != name
+                    && !record.is_running() =>
             {
                 self.derive()
             }
@@ -116,6 +125,8 @@ impl<'a> Reader<'a> {
                 of_move(follower.read(&client.show(&volume.id))?, pool)
             }
             Subject::Scrub(before) => of_scrub(follower.read(&client.show(&before.id))?, before),
+            Subject::Reboot(vm) => of_reboot(follower.read(&client.show(&vm.id))?),
+            Subject::HardwareChange(vm) => of_hardware_change(follower.read(&client.show(&vm.id))?),
             Subject::NodeRestore(node) => {
                 let restore = follower.read(&client.restore_status(&node.id))?;
                 let migrations = follower.read(&client.list::<Migration>().stale(true))?;
@@ -194,6 +205,40 @@ fn of_job(job: Job) -> OperationRecord {
         progress: job.progress,
         ..record(head, &job.kind, phase, outcome)
     }
+}
+
+fn of_reboot(vm: Guest) -> OperationRecord {
+    // A node also reports a VM as paused while it has no lease to run it.
+    let stays_paused = vm.pause_requested || vm.stall.is_some();
+    let outcome = match (vm.failure, vm.state) {
+        (Some(failure), _) => Some(Err(failure.into())),
+        _ if vm.intent == Intent::Stopped => failed(ErrorCode::Cancelled, "the VM was stopped"),
+        _ if vm.rebooting => None,
+        (_, GuestState::Running) => Some(Ok(())),
+        (_, GuestState::Paused) if stays_paused => Some(Ok(())),
+        _ => None,
+    };
+    let phase = match vm.rebooting {
+        true => "shutting-down",
+        false => "starting",
+    };
+    let head = (vm.id, vm.name, vm.revision, vm.created);
+    record(head, OperationType::Reboot.name(), phase, outcome)
+}
+
+fn of_hardware_change(vm: Guest) -> OperationRecord {
+    let outcome = match vm.pending.map(|pending| (pending.status, pending.reason)) {
+        Some((PendingStatus::Applying, _)) => None,
+        Some((PendingStatus::Failed, reason)) => failed(ErrorCode::WrongState, &reason),
+        _ => Some(Ok(())),
+    };
+    let head = (vm.id, vm.name, vm.revision, vm.created);
+    record(
+        head,
+        OperationType::HardwareChange.name(),
+        "applying",
+        outcome,
+    )
 }
 
 /// The phase and the outcome of a drain or a rebalance.

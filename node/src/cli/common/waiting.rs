@@ -13,7 +13,7 @@ use godwit_system::size::bytes;
 use super::session::Session;
 
 /// Shorter waits are normal, for example for a free worker.
-pub(crate) const REPORT_WAIT_AFTER: Duration = Duration::from_secs(5);
+const REPORT_WAIT_AFTER: Duration = Duration::from_secs(5);
 
 #[derive(Args, Clone, Copy, Debug)]
 pub(crate) struct Detach {
@@ -85,8 +85,11 @@ impl Session {
         let _words = tell_on_interrupt(self, hint);
         let mut reasons = WaitReasons::default();
         let record = self.follower().limit(limit).follow(subject, |record| {
-            if let Some(reason) = reasons.lasting(&record.waits_for, Instant::now()) {
-                self.say_waiting(reason);
+            if let Some(reason) = reasons.lasting(&record.waits_for, Instant::now())
+                && self.output.is_for_people()
+            {
+                self.output.progress("");
+                self.say(&format!("waiting: {reason}"));
             }
             show(record)
         });
@@ -97,14 +100,6 @@ impl Session {
             )),
             false => error,
         })
-    }
-
-    /// Tells people why an operation makes no progress.
-    pub(crate) fn say_waiting(&self, reason: &str) {
-        if self.output.is_for_people() {
-            self.output.progress("");
-            self.say(&format!("waiting: {reason}"));
-        }
     }
 }
 

@@ -1,9 +1,10 @@
 //! `godwit vm reboot`, `reset`, `pause`, `resume` and `rename`.
 
 use clap::Subcommand;
-use godwit_proto::api::{Guest, GuestState, Intent};
+use godwit_client::Subject;
+use godwit_proto::api::{Guest, GuestState, OperationStatus};
 use godwit_proto::cluster::project_name;
-use godwit_proto::codes::CodedError;
+use godwit_proto::codes::{CodedError, ErrorCode};
 
 use super::name::Name;
 use super::selection::Selection;
@@ -13,7 +14,7 @@ use super::stop::grace_of;
 use super::watch::{self, LONGEST};
 use crate::cli::common::find::Purpose;
 use crate::cli::common::session::Session;
-use crate::cli::common::waiting::Wait;
+use crate::cli::common::waiting::{Wait, outcome};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum ControlCommand {
@@ -99,12 +100,22 @@ fn reboot(session: &mut Session, guest: &str, wait: Wait) -> Result<(), CodedErr
     if wait.is_detached() {
         return session.done(&guest, &format!("VM {} is rebooting", guest.name));
     }
-    // If its node cannot take it again, the VM has none for a moment.
-    let has_shut_down = |guest: &Guest| {
-        !guest.rebooting && (guest.state != GuestState::Stopped || guest.intent == Intent::Stopped)
-    };
-    let limit = wait.limit(LONGEST + grace_of(&guest));
-    watch::guest(session, &written.id, limit, has_shut_down)?;
+    let hint = format!("see `godwit vm show {}`", guest.name);
+    let limit = wait.limit(2 * LONGEST + grace_of(&guest));
+    let record = session.follow(Subject::Reboot(&guest), limit, &hint)?;
+    match (outcome(&record, &hint), record.state) {
+        (Ok(()), _) => {}
+        // The cluster starts the VM again immediately, and the command succeeds if that works.
+        (Err(error), OperationStatus::Failed) => session.say(&format!(
+            "the start of VM {} failed: {}",
+            guest.name, error.message
+        )),
+        // The exit code of a start that takes too long.
+        (Err(error), _) if record.phase.as_deref() == Some("starting") => {
+            return Err(error.with_number(ErrorCode::Busy.exit_code()));
+        }
+        (Err(error), _) => return Err(error),
+    }
     tell_started(session, &written, wait)
 }
 

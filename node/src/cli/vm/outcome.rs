@@ -1,24 +1,21 @@
 //! Waits until a change of a VM's hardware is applied, and reports what became of it.
 
-use std::cell::Cell;
-use std::time::Instant;
-
-use godwit_client::{Document, parse};
-use godwit_proto::api::{Guest, OperationRecord, PendingStatus, Written};
-use godwit_proto::cluster::{OperationType, project_name};
+use godwit_client::{Document, Subject, parse};
+use godwit_proto::api::{Guest, PendingStatus, Written};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use serde_json::Value;
 
 use super::hardware;
-use super::watch::{self, LONGEST};
+use super::watch::LONGEST;
 use crate::cli::common::session::Session;
-use crate::cli::common::waiting::{REPORT_WAIT_AFTER, Wait};
+use crate::cli::common::waiting::{Wait, outcome};
 
 /// A VM after a change. Its node is done with the change, unless the user did not want to wait.
 pub(super) struct Outcome {
     /// The output for programs.
     document: Value,
     pub(super) guest: Guest,
+    result: Result<(), CodedError>,
 }
 
 impl Outcome {
@@ -29,14 +26,12 @@ impl Outcome {
         wait: Wait,
     ) -> Result<Self, CodedError> {
         let written: Written<Value> = parse(response.clone())?;
-        let mut guest: Document<Guest> = session.object(&written)?;
-        if is_applying(&guest) && !wait.is_detached() {
-            guest = await_node(session, &written.id, wait)?;
-        }
+        let (guest, result) = follow(session, session.object(&written)?, wait)?;
         response["object"] = guest.raw().clone();
         Ok(Self {
             document: response,
             guest: Guest::clone(&guest),
+            result,
         })
     }
 
@@ -47,13 +42,12 @@ impl Outcome {
         id: &str,
         wait: Wait,
     ) -> Result<Self, CodedError> {
-        let guest = match wait.is_detached() {
-            true => session.get::<Guest>(id)?,
-            false => Guest::clone(&*await_node(session, id, wait)?),
-        };
+        let guest = session.poll(&session.client.show(id).document())?;
+        let (guest, result) = follow(session, guest, wait)?;
         Ok(Self {
             document: response,
-            guest,
+            guest: Guest::clone(&guest),
+            result,
         })
     }
 
@@ -69,7 +63,7 @@ impl Outcome {
 
     /// Prints `line`, and what is pending. Only a change that has failed is an error.
     pub(super) fn report(&self, session: &Session, line: &str) -> Result<(), CodedError> {
-        check(&self.guest)?;
+        self.result.clone()?;
         let text = match &self.guest.pending {
             None => line.to_owned(),
             Some(pending) => format!("{line}\npending: {}", hardware::pending(pending, "; ")),
@@ -84,7 +78,7 @@ impl Outcome {
         kind: &str,
         id: Option<&str>,
     ) -> Result<(), CodedError> {
-        check(&self.guest)?;
+        self.result.clone()?;
         let name = &self.guest.name;
         let Some(id) = id else {
             let text = format!("the {kind} was not added to VM {name}");
@@ -112,39 +106,41 @@ impl Outcome {
 pub(super) fn check(guest: &Guest) -> Result<(), CodedError> {
     match &guest.pending {
         Some(pending) if pending.status == PendingStatus::Failed => {
-            let name = &guest.name;
-            let text = format!("VM {name} was not changed completely: {}", pending.reason);
-            Err(CodedError::new(ErrorCode::Other, text).with_fix(format!(
-                "fix the cause and try again, or run `godwit vm set {name} --cancel-pending`"
-            )))
+            Err(failed(guest, &pending.reason))
         }
         _ => Ok(()),
     }
 }
 
-fn await_node(session: &Session, id: &str, wait: Wait) -> Result<Document<Guest>, CodedError> {
-    let limit = wait.limit(LONGEST);
-    let is_reported = Cell::new(false);
-    let start = Instant::now();
-    watch::guest(session, id, limit, |guest| {
-        if is_applying(guest) && !is_reported.get() && start.elapsed() >= REPORT_WAIT_AFTER {
-            let reason = reason_for_waiting(session, guest);
-            is_reported.set(
-                reason
-                    .inspect(|reason| session.say_waiting(reason))
-                    .is_some(),
-            );
-        }
-        !is_applying(guest)
-    })
+/// Scripts expect exit code 1, although the operation's record has a more specific code.
+fn failed(guest: &Guest, reason: &str) -> CodedError {
+    let name = &guest.name;
+    let text = format!("VM {name} was not changed completely: {reason}");
+    CodedError::new(ErrorCode::Other, text).with_fix(format!(
+        "fix the cause and try again, or run `godwit vm set {name} --cancel-pending`"
+    ))
 }
 
-/// Below feature level 4, no record has one.
-fn reason_for_waiting(session: &Session, guest: &Guest) -> Option<String> {
-    let (project, name) = project_name::split(&guest.name);
-    let record = format!("{}-{name}", OperationType::HardwareChange.name());
-    let record = session.get::<OperationRecord>(&project_name::join(project, &record));
-    record.ok()?.waits_for.into_iter().next()
+/// Follows the change that `guest` is applying, if any. Returns the VM after it, and the result of the change.
+fn follow(
+    session: &Session,
+    guest: Document<Guest>,
+    wait: Wait,
+) -> Result<(Document<Guest>, Result<(), CodedError>), CodedError> {
+    if !is_applying(&guest) || wait.is_detached() {
+        let result = check(&guest);
+        return Ok((guest, result));
+    }
+    let hint = format!("see `godwit vm show {}`", guest.name);
+    let record = session.follow(Subject::HardwareChange(&guest), wait.limit(LONGEST), &hint)?;
+    let guest: Document<Guest> = session.poll(&session.client.show(&guest.id).document())?;
+    let result = match outcome(&record, &hint) {
+        Err(error) if record.is_running() => return Err(error),
+        // At feature level 4, the record of a change that waits for the guest ends with a timeout.
+        Err(error) if error.code() == ErrorCode::TimedOut => Ok(()),
+        result => result.map_err(|error| failed(&guest, &error.message)),
+    };
+    Ok((guest, result))
 }
 
 fn is_applying(guest: &Guest) -> bool {

@@ -5,6 +5,8 @@ use std::os::unix::process::ExitStatusExt;
 use std::process::{Command, Stdio};
 use std::sync::atomic::Ordering;
 
+use godwit_client::{Client, Endpoint};
+use godwit_proto::api::StartRoll;
 use godwit_proto::cluster::{
     self, MoveOutcome, MoveReason, NodeCommand, RebalanceCommand, RebalanceMove, ReplicaChange,
 };
@@ -168,6 +170,57 @@ fn ctrl_c_leaves_a_reboot_a_hardware_change_and_a_rebalance_running() {
         let list = daemon.json("operation list");
         let record = items(&list).iter().find(|record| record["kind"] == kind);
         assert_eq!(record.expect(line)["state"], "running", "{line}");
+    }
+}
+
+#[test]
+fn ctrl_c_leaves_a_roll_and_an_upgrade_unfinished_and_their_advice_ends_them() {
+    for (line, kind) in [
+        ("cluster roll --node a --force --run true --yes", "roll"),
+        ("cluster upgrade --yes", "upgrade"),
+    ] {
+        let daemon = Daemon::start();
+        daemon.fake.raise_level();
+        if kind == "upgrade" {
+            // The fake nodes are never outdated, so the command can only join an upgrade.
+            let request = StartRoll {
+                upgrade: true,
+                batches: vec![vec![node_id(0).to_string()]],
+                timeout_seconds: 600,
+                ..StartRoll::default()
+            };
+            let client = Client::new(Endpoint::socket(&daemon.socket));
+            client.create(&request).wait().unwrap();
+        }
+        let log = daemon.dir.path().join("stderr");
+        let mut child = through("env", &["--default-signal=INT"], &daemon.command(line))
+            .stdout(Stdio::null())
+            .stderr(fs::File::create(&log).unwrap())
+            .spawn()
+            .unwrap();
+        // These commands give their advice in advance, because they may die with a node.
+        let advice = until("the command gives its advice", || {
+            let said = fs::read_to_string(&log).unwrap();
+            let advice = said.lines().find(|line| line.contains("interrupted"));
+            advice.map(String::from).ok_or(said)
+        });
+        kill_process(Pid::from_child(&child), Signal::INT).unwrap();
+        until_exit(&mut child);
+        assert_eq!(child.wait().unwrap().signal(), Some(2), "{line}");
+        let state = || {
+            daemon.json(&format!("operation list --all --kind {kind}"))["items"][0]["state"].clone()
+        };
+        assert_eq!(state(), "running", "{line}");
+        let ending = match kind {
+            "roll" => "cluster roll --abort --yes",
+            _ => advice
+                .split('`')
+                .nth(1)
+                .unwrap()
+                .trim_start_matches("godwit "),
+        };
+        daemon.ok(ending);
+        assert_eq!(state(), "canceled", "{line}");
     }
 }
 
