@@ -131,9 +131,9 @@ pub(crate) struct VmSpec {
     /// Whether it was exported with a pending change, so that its other fields show the values from before that.
     #[serde(skip)]
     pub(crate) has_pending: bool,
-    /// Whether it was exported from a VM whose number of queues only happens to be the automatic one.
+    /// Whether it was exported from a VM with automatic queues, if their number does not show that.
     #[serde(skip)]
-    pub(crate) had_fixed_queues: bool,
+    pub(crate) had_auto_queues: Option<bool>,
 }
 
 impl VmSpec {
@@ -422,7 +422,8 @@ fn object(file: &str, kind: Kind, node: &Node, project: &str) -> Result<Object, 
         spec.map_err(|error| Mistake::new(line, error.to_string(), "correct the value"))?;
     if let Spec::Vm(vm) = &mut spec {
         vm.has_pending = node.field("pending").is_some();
-        vm.had_fixed_queues = node.field("queues_fixed").and_then(Node::text) == Some("true");
+        let queues_auto = node.field("queues_auto").and_then(Node::text);
+        vm.had_auto_queues = queues_auto.map(|text| text == "true");
     }
     Ok(Object {
         kind,

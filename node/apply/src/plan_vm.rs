@@ -112,8 +112,8 @@ fn new(object: &Object, spec: &VmSpec, devices: &Devices) -> Result<CreateGuest,
     let vcpus = spec.number("vcpus").and_then(|count| count.try_into().ok());
     let automatic = u64::from(Queues::PerVcpu.count(vcpus.unwrap_or(1)));
     let is_export = object.status.is_export;
-    let is_auto =
-        is_export && !spec.had_fixed_queues && spec.number("queues").unwrap_or(1) == automatic;
+    let looks_auto = is_export && spec.number("queues").unwrap_or(1) == automatic;
+    let is_auto = spec.had_auto_queues.unwrap_or(looks_auto);
     let request = CreateGuest {
         networks: devices.nics.clone(),
         queues: (is_export && !is_auto).then_some(1),

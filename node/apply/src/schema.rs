@@ -206,7 +206,7 @@ pub(crate) const VM: Record = Record {
         "usage",
         "protection",
         "pending",
-        "queues_fixed",
+        "queues_auto",
         "pause_requested",
         "rebooting",
         "stop",

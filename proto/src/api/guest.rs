@@ -424,9 +424,10 @@ pub struct Guest {
     /// The number of queues of each disk and queue pairs of each NIC. Absent if it is 1.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub queues: Option<u16>,
-    /// Whether the number of queues is fixed, although it equals the automatic number. Any other number is always fixed.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub queues_fixed: bool,
+    /// Whether the number of queues follows the vCPUs at each start. If absent, it does exactly when `queues` has the
+    /// automatic number for `vcpus`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub queues_auto: Option<bool>,
     /// Whether the VM has a virtio entropy device.
     pub rng: bool,
     /// Whether the VM has a channel for the guest agent.

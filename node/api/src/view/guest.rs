@@ -141,8 +141,9 @@ fn view(
             .collect(),
         queues: Some(template.queue_count()).filter(|count| *count > 1),
         // Absent for an ordinary VM, because a released `godwit apply` rejects an export with an unknown field.
-        queues_fixed: template.queues != Queues::PerVcpu
-            && template.queue_count() == Queues::PerVcpu.count(template.vcpus),
+        queues_auto: Some(template.queues == Queues::PerVcpu).filter(|is_auto| {
+            *is_auto != (template.queue_count() == Queues::PerVcpu.count(template.vcpus))
+        }),
         rng: template.rng,
         guest_agent: template.guest_agent,
         pc: super::hardware::pc(template),

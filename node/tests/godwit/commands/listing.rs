@@ -97,11 +97,25 @@ fn a_vm_that_is_created_from_its_export_keeps_automatic_or_fixed_queues() {
         ));
         let yaml = daemon.ok("vm show web -o yaml");
         // Release 0.2.0 cannot apply an export with this field.
-        assert_eq!(yaml.contains("queues_fixed"), queues == vcpus, "{yaml}");
+        assert_eq!(yaml.contains("queues_auto"), queues == vcpus, "{yaml}");
         std::fs::write(&export, yaml).unwrap();
         daemon.ok("vm delete web --yes");
         daemon.ok(&format!("apply -f {}", export.display()));
         assert_eq!(daemon.json("vm settings web")["queues"], queues);
         daemon.ok("vm delete web --yes");
     }
+}
+
+#[test]
+fn automatic_queues_survive_an_export_after_vcpus_were_added() {
+    let daemon = Daemon::start();
+    daemon.fake.raise_level();
+    daemon.ok("vm create web --max-vcpus 4");
+    daemon.ok("vm set web --vcpus 4 --detach");
+    let export = daemon.dir.path().join("web.yaml");
+    std::fs::write(&export, daemon.ok("vm show web -o yaml")).unwrap();
+    daemon.ok("vm delete web --force --yes");
+    daemon.ok(&format!("apply -f {}", export.display()));
+    let settings = daemon.json("vm settings web");
+    assert_eq!([&settings["vcpus"], &settings["queues"]], [4, 0]);
 }
