@@ -91,9 +91,9 @@ codes! {
     CpuIncompatible = 41,
     /// The target cannot provide one of the VM's devices.
     DeviceIncompatible = 42,
-    /// The migration was canceled; the VM keeps running on the source.
+    /// The operation was canceled. After a migration, the VM keeps running on the source.
     Cancelled = 43,
-    /// The migration timed out; the VM keeps running on the source.
+    /// The wait for an operation timed out, or a migration did, which leaves the VM running on the source.
     TimedOut = 44,
     /// The connection to the peer was lost; the VM keeps running on the source.
     LinkLost = 45,

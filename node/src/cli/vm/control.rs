@@ -101,7 +101,7 @@ fn reboot(session: &mut Session, guest: &str, wait: Wait) -> Result<(), CodedErr
         return session.done(&guest, &format!("VM {} is rebooting", guest.name));
     }
     let hint = format!("see `godwit vm show {}`", guest.name);
-    let limit = wait.limit(2 * LONGEST + grace_of(&guest));
+    let limit = wait.limit(LONGEST + grace_of(&guest));
     let record = session.follow(Subject::Reboot(&guest), limit, &hint)?;
     match (outcome(&record, &hint), record.state) {
         (Ok(()), _) => {}
@@ -113,6 +113,9 @@ fn reboot(session: &mut Session, guest: &str, wait: Wait) -> Result<(), CodedErr
         // The exit code of a start that takes too long.
         (Err(error), _) if record.phase.as_deref() == Some("starting") => {
             return Err(error.with_number(ErrorCode::Busy.exit_code()));
+        }
+        (Err(error), OperationStatus::Canceled) => {
+            return Err(error.causing(format!("VM {} was not rebooted", guest.name)));
         }
         (Err(error), _) => return Err(error),
     }

@@ -3,6 +3,7 @@
 use godwit_client::{Document, Subject, parse};
 use godwit_proto::api::{Guest, PendingStatus, Written};
 use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::settings::Values;
 use serde_json::Value;
 
 use super::hardware;
@@ -14,25 +15,19 @@ use crate::cli::common::waiting::{Wait, outcome};
 pub(super) struct Outcome {
     /// The output for programs.
     document: Value,
-    pub(super) guest: Guest,
+    pub(super) guest: Document<Guest>,
     result: Result<(), CodedError>,
+    /// The VM's [`wanted_size`] when the change was accepted.
+    accepted_size: [(&'static str, u64); 2],
 }
 
 impl Outcome {
     /// `response` is that of a change of the VM.
-    pub(super) fn of(
-        session: &Session,
-        mut response: Value,
-        wait: Wait,
-    ) -> Result<Self, CodedError> {
+    pub(super) fn of(session: &Session, response: Value, wait: Wait) -> Result<Self, CodedError> {
         let written: Written<Value> = parse(response.clone())?;
-        let (guest, result) = follow(session, session.object(&written)?, wait)?;
-        response["object"] = guest.raw().clone();
-        Ok(Self {
-            document: response,
-            guest: Guest::clone(&guest),
-            result,
-        })
+        let mut outcome = Self::follow(session, response, session.object(&written)?, wait)?;
+        outcome.document["object"] = outcome.guest.raw().clone();
+        Ok(outcome)
     }
 
     /// `response` is that of a change of one of the volumes of the VM `id`.
@@ -43,12 +38,55 @@ impl Outcome {
         wait: Wait,
     ) -> Result<Self, CodedError> {
         let guest = session.poll(&session.client.show(id).document())?;
-        let (guest, result) = follow(session, guest, wait)?;
+        Self::follow(session, response, guest, wait)
+    }
+
+    /// Follows the change that `guest` is applying, if any.
+    fn follow(
+        session: &Session,
+        document: Value,
+        mut guest: Document<Guest>,
+        wait: Wait,
+    ) -> Result<Self, CodedError> {
+        let (accepted_size, mut result) = (wanted_size(&guest), check(&guest));
+        if is_applying(&guest) && !wait.is_detached() {
+            let hint = format!("see `godwit vm show {}`", guest.name);
+            let record =
+                session.follow(Subject::HardwareChange(&guest), wait.limit(LONGEST), &hint)?;
+            let read = session.poll(&session.client.show(&guest.id).document());
+            guest = read.map_err(|error| match error.code() {
+                ErrorCode::NotFound => CodedError::new(
+                    ErrorCode::NotFound,
+                    format!("VM {} was deleted", guest.name),
+                ),
+                _ => error,
+            })?;
+            result = match outcome(&record, &hint) {
+                Err(error) if record.is_running() => return Err(error),
+                // At feature level 4, the record of a change that waits for the guest ends with a timeout.
+                Err(error) if error.code() == ErrorCode::TimedOut => Ok(()),
+                result => result.map_err(|error| failed(&guest, &error.message)),
+            };
+        }
         Ok(Self {
-            document: response,
-            guest: Guest::clone(&guest),
+            document,
+            guest,
             result,
+            accepted_size,
         })
+    }
+
+    /// Fails if a later request has undone a size in `values`. The record does not show that, because both share it.
+    pub(super) fn check_size(&self, values: &Values) -> Result<(), CodedError> {
+        self.result.clone()?;
+        let mut sizes = self.accepted_size.into_iter().zip(wanted_size(&self.guest));
+        if sizes.all(|(accepted, now)| accepted == now || values.get(now.0).is_none()) {
+            return Ok(());
+        }
+        let name = &self.guest.name;
+        let text = format!("a later request has replaced the new size of VM {name}");
+        Err(CodedError::new(ErrorCode::Cancelled, text)
+            .with_fix(format!("see `godwit vm show {name}`")))
     }
 
     pub(super) fn is_applying(&self) -> bool {
@@ -121,26 +159,13 @@ fn failed(guest: &Guest, reason: &str) -> CodedError {
     ))
 }
 
-/// Follows the change that `guest` is applying, if any. Returns the VM after it, and the result of the change.
-fn follow(
-    session: &Session,
-    guest: Document<Guest>,
-    wait: Wait,
-) -> Result<(Document<Guest>, Result<(), CodedError>), CodedError> {
-    if !is_applying(&guest) || wait.is_detached() {
-        let result = check(&guest);
-        return Ok((guest, result));
-    }
-    let hint = format!("see `godwit vm show {}`", guest.name);
-    let record = session.follow(Subject::HardwareChange(&guest), wait.limit(LONGEST), &hint)?;
-    let guest: Document<Guest> = session.poll(&session.client.show(&guest.id).document())?;
-    let result = match outcome(&record, &hint) {
-        Err(error) if record.is_running() => return Err(error),
-        // At feature level 4, the record of a change that waits for the guest ends with a timeout.
-        Err(error) if error.code() == ErrorCode::TimedOut => Ok(()),
-        result => result.map_err(|error| failed(&guest, &error.message)),
+/// The size that the VM has once its pending change is applied, by setting.
+fn wanted_size(guest: &Guest) -> [(&'static str, u64); 2] {
+    let (vcpus, memory_bytes) = match &guest.pending {
+        Some(pending) => (pending.vcpus, pending.memory_bytes),
+        None => (guest.vcpus, guest.memory_bytes),
     };
-    Ok((guest, result))
+    [("vcpus", vcpus.into()), ("memory_bytes", memory_bytes)]
 }
 
 fn is_applying(guest: &Guest) -> bool {

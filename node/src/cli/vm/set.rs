@@ -104,7 +104,11 @@ impl Set {
         }
         let line = format!("updated VM {guest}");
         match changes_devices || values.of_vm().any(|(one, _)| one.effect != Effect::Now) {
-            true => Outcome::of(session, changed, self.wait)?.report(session, &line),
+            true => {
+                let outcome = Outcome::of(session, changed, self.wait)?;
+                outcome.check_size(&values)?;
+                outcome.report(session, &line)
+            }
             false => session.done(&changed, &line),
         }
     }

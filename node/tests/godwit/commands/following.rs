@@ -24,8 +24,8 @@ fn run_during(daemon: &Daemon, line: &str, act: impl FnOnce()) -> Ran {
     })
 }
 
-/// Reports as the node of `web` that it could not apply the change.
-fn report_problem(daemon: &Daemon, problem: ChangeStatus) {
+/// Reports as the node of `web` that it is done with the change.
+fn report_change(daemon: &Daemon, problem: Option<ChangeStatus>) {
     let guest = daemon.fake.state().guest_named("web").unwrap().clone();
     let (node, epoch) = guest.ownership.runners().next().unwrap();
     let report = HardwareReport {
@@ -35,7 +35,7 @@ fn report_problem(daemon: &Daemon, problem: ChangeStatus) {
         devices: Vec::new(),
         vcpus: guest.template.vcpus,
         memory_bytes: guest.template.memory_bytes,
-        problem: Some(problem),
+        problem,
     };
     let command = GuestCommand::Control {
         guest: guest.id,
@@ -69,7 +69,7 @@ fn a_reboot_and_a_hardware_change_end_as_their_records_do() {
             daemon.ok("vm set web --vcpus 1");
             daemon.ok("vm start web");
             let grown = run_during(&daemon, "vm set web --vcpus 2", || {
-                report_problem(&daemon, problem)
+                report_change(&daemon, Some(problem));
             });
             assert_eq!(grown.code, code, "{grown:?}");
             assert_contains(&(grown.stdout + &grown.stderr), "no vCPU");
@@ -78,4 +78,17 @@ fn a_reboot_and_a_hardware_change_end_as_their_records_do() {
         daemon.ok("vm start web");
         daemon.fails(44, "vm reboot web --timeout 0");
     }
+}
+
+#[test]
+fn a_resize_that_is_canceled_while_it_waits_is_no_success() {
+    let daemon = Daemon::start();
+    daemon.fake.raise_level();
+    daemon.ok("vm create web --vcpus 2");
+    let shrunk = run_during(&daemon, "vm set web --vcpus 1", || {
+        daemon.ok("vm set web --cancel-pending --detach");
+        report_change(&daemon, None);
+    });
+    assert_eq!(shrunk.code, 43, "{shrunk:?}");
+    assert_eq!(daemon.json("vm show web")["vcpus"], 2);
 }
