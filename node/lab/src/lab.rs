@@ -254,6 +254,9 @@ impl Lab {
         if self.options.relaxed_raft {
             command.env("GODWIT_TEST_RELAXED_RAFT", "1");
         }
+        if !self.options.secure_boot {
+            command.env("GODWIT_TEST_NO_SECURE_BOOT", "1");
+        }
         adjust(&mut command);
         self.nodes[index].daemon = Some(self.spawn_on_node(index, command)?);
         Ok(())

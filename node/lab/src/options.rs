@@ -32,6 +32,8 @@ pub struct Options {
     pub fast_leases: bool,
     /// Whether Raft sends a third of its heartbeats, and waits three times as long before an election.
     pub relaxed_raft: bool,
+    /// Whether the nodes offer Secure Boot, for which each daemon decompresses the host's firmware as it starts.
+    pub secure_boot: bool,
     /// Whether the network and the disks can be made to fail. Such a lab cannot outlive its creator.
     pub faults: bool,
     /// The nodes whose files are on XFS, where copies share blocks. This requires root, and such a lab cannot outlive its creator.
@@ -53,6 +55,7 @@ impl Options {
             place: Place::Below(std::env::temp_dir()),
             fast_leases: true,
             relaxed_raft: false,
+            secure_boot: true,
             faults: false,
             xfs_nodes: Vec::new(),
             interruptible: false,

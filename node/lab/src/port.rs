@@ -5,11 +5,14 @@
 
 use std::fs;
 use std::io::{self, ErrorKind};
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::ops::Range;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr as UnixAddr, UnixDatagram};
 use std::sync::atomic::{AtomicUsize, Ordering};
+
+use rustix::io::Errno;
+use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, socket_with, sockopt};
 
 /// Below the range from which the kernel assigns ports by default (`ip_local_port_range`).
 const PORTS: Range<u16> = 20_000..30_000;
@@ -56,17 +59,30 @@ impl ReservedPort {
     }
 }
 
-/// Reads the kernel's tables. A trial `bind` would not do: a child that another thread starts could inherit the socket.
+/// A trial socket may live on in a child that another thread starts. That is harmless only for TCP, where a server can bind
+/// beside a socket that does not listen. For UDP, the kernel's tables are read, which for TCP would take 10 ms.
 fn is_bound(port: u16) -> bool {
     let suffix = format!(":{port:04X}");
-    ["udp", "udp6", "tcp", "tcp6"].iter().any(|table| {
+    let has_udp = ["udp", "udp6"].iter().any(|table| {
         let path = format!("/proc/thread-self/net/{table}");
         let table = fs::read_to_string(path).unwrap_or_default();
         let mut local = table
             .lines()
             .filter_map(|row| row.split_whitespace().nth(1));
         local.any(|address| address.ends_with(&suffix))
-    })
+    });
+    let has_tcp = |family, address: IpAddr| {
+        let trial = socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None).and_then(
+            |socket| {
+                sockopt::set_socket_reuseaddr(&socket, true)?;
+                bind(&socket, &SocketAddr::new(address, port))
+            },
+        );
+        trial == Err(Errno::ADDRINUSE)
+    };
+    has_udp
+        || has_tcp(AddressFamily::INET, Ipv4Addr::UNSPECIFIED.into())
+        || has_tcp(AddressFamily::INET6, Ipv6Addr::UNSPECIFIED.into())
 }
 
 #[cfg(test)]

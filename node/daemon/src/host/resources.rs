@@ -85,7 +85,9 @@ pub(crate) fn cpu(processor: ProcessorChoice, level: FeatureLevel) -> Result<Nod
     if level >= FeatureLevel::COMMITTED {
         cpu.details = Some(cpu_details(&host, tsc(&hypervisor).map_err(unusable)?));
     }
+    // Tests start hundreds of daemons that have no use for it, and the first probe decompresses the firmware.
     cpu.pc.secure_boot = level >= FeatureLevel::OPERATIONS
+        && std::env::var_os("GODWIT_TEST_NO_SECURE_BOOT").is_none()
         && godwit_system::firmware::installed()
             .is_ok_and(|code| godwit_vmm::secure_boot::probe(&code).is_ok());
     cpu.pc.hyperv = level >= FeatureLevel::OPERATIONS && hypervisor.check_hyperv().is_ok();

@@ -213,6 +213,7 @@ impl Cluster {
         let options = Options {
             fast_leases: leases == Leases::Short,
             relaxed_raft: leases == Leases::Default,
+            secure_boot: false,
             daemon_options: daemon_options.iter().map(|&word| word.into()).collect(),
             ..Options::new(GODWIT, "godwit", &[])
         };
