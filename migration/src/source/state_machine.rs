@@ -38,7 +38,7 @@ use super::switch::Switching;
 use crate::fault::Side;
 use crate::forecast::Forecast;
 use crate::options::Options;
-use crate::policy::{Decision, Reason, RoundFacts};
+use crate::policy::{Decision, RoundFacts};
 use crate::report::{Outcome, Phase as Shown, Progress, Receipt, RoundReport};
 use crate::{PageSet, link_lost};
 
@@ -414,7 +414,12 @@ impl Copying {
             }
             Decision::PostCopy => open_window(SwitchKind::PostCopy, dirty, Duration::ZERO, core),
             Decision::GiveUp => {
-                debug_assert_eq!(choice.reason, Reason::TimeUp, "only time gives up");
+                #[cfg(test)]
+                assert_eq!(
+                    choice.reason,
+                    crate::policy::Reason::TimeUp,
+                    "only time gives up"
+                );
                 core.timed_out("timed out copying guest memory")
             }
         }
