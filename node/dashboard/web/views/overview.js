@@ -2,7 +2,7 @@
 
 import { access, isMember, isSelected } from '../access.js';
 import { h } from '../dom.js';
-import { ago, bytes, count, list, percent, span } from '../format.js';
+import { ago, bytes, list, percent, span } from '../format.js';
 import { aboard, berths } from '../memory-strip.js';
 import { health, loss } from '../health.js';
 import { nextSteps } from '../next-step.js';
