@@ -4,23 +4,7 @@
 //! takes no space in the archive. Its value is stored in a table before it, unless it is the type's default:
 //!
 //! ```
-//! use godwit_proto::field::{self, Optional, Required};
-//! use godwit_proto::record::{Kind, Record};
-//! use rkyv::{Archive, Deserialize, Serialize};
-//!
-//! #[derive(Archive, Serialize, Deserialize, Debug, PartialEq)]
-//! struct Timer {
-//!     count: u64,
-//!     #[rkyv(with = Optional<{ field::name("timer.comment") }>)]
-//!     comment: String,
-//!     #[rkyv(with = Required<{ field::name("timer.limit") }, 3>)]
-//!     limit: Option<u64>,
-//! }
-//! godwit_proto::record!(Timer, Kind::Ged, version = 1);
-//!
-//! let timer = Timer { count: 1, comment: String::new(), limit: Some(9) };
-//! assert_eq!(Timer::decode(&timer.encode()?)?, timer);
-//! # Ok::<(), godwit_proto::record::RecordError>(())
+#![doc = include_str!("../../tests/wire/examples/added_fields.rs")]
 //! ```
 //!
 //! This works at any depth of a record or message, and in enum variants. Data that lacks the field is read with the

@@ -5,22 +5,7 @@ use super::{Frame, FrameError, HEADER_BYTES, Limits};
 /// Collects bytes and returns frames. Buffers at most one frame of the largest size.
 ///
 /// ```
-/// # use godwit_proto::frame::{FrameDecoder, Limits, encode_hello};
-/// # use godwit_proto::version::VersionRange;
-/// # let versions = VersionRange::new(1, 1)?;
-/// let mut decoder = FrameDecoder::new(Limits { versions, max_payload_bytes: 1 << 20 });
-/// let mut received = &encode_hello(versions)[..];
-/// let mut frames = Vec::new();
-/// while !received.is_empty() {
-///     let taken = decoder.push(received);
-///     received = &received[taken..];
-///     while let Some(frame) = decoder.pop()? {
-///         frames.push(frame);
-///     }
-/// }
-/// assert_eq!(frames.len(), 1);
-/// decoder.end()?; // the stream ended: was it between two frames?
-/// # Ok::<(), Box<dyn std::error::Error>>(())
+#[doc = include_str!("../../tests/wire/examples/frame_decoder.rs")]
 /// ```
 #[derive(Debug)]
 pub struct FrameDecoder {

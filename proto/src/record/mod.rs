@@ -4,20 +4,7 @@
 //! and an rkyv archive. A derive and one line make a type a record:
 //!
 //! ```
-//! use godwit_proto::record::{Kind, Record};
-//! use rkyv::{Archive, Deserialize, Serialize};
-//!
-//! /// The state of a device.
-//! #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-//! pub struct Ticks {
-//!     /// The number of its ticks.
-//!     pub count: u64,
-//! }
-//! godwit_proto::record!(Ticks, Kind::Ged, version = 1);
-//!
-//! let bytes = Ticks { count: 3 }.encode()?;
-//! assert_eq!(Ticks::decode(&bytes)?.count, 3);
-//! # Ok::<(), godwit_proto::record::RecordError>(())
+#![doc = include_str!("../../tests/wire/examples/record.rs")]
 //! ```
 //!
 //! # Changing a record

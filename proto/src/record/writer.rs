@@ -9,18 +9,7 @@ use super::{
 /// sequence is detected.
 ///
 /// ```
-/// use godwit_proto::record::{RecordReader, RecordWriter};
-/// use godwit_proto::state::power::GedState;
-///
-/// let mut writer = RecordWriter::new();
-/// writer.push(&GedState { pending: 1 })?;
-/// let bytes = writer.finish()?;
-///
-/// let mut reader = RecordReader::new(&bytes)?;
-/// let power: GedState = reader.one()?;
-/// reader.finish()?;
-/// # assert_eq!(power.pending, 1);
-/// # Ok::<(), godwit_proto::record::RecordError>(())
+#[doc = include_str!("../../tests/wire/examples/record_sequence.rs")]
 /// ```
 #[derive(Clone, Debug)]
 pub struct RecordWriter {

@@ -6,6 +6,7 @@
 )]
 
 mod corruption;
+mod examples;
 mod golden;
 mod mutations;
 mod round_trip;
