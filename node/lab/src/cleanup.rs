@@ -117,29 +117,31 @@ pub(crate) fn sweep(parent: &Path, prefix: &str) {
 
 /// Kills the processes of the lab in `dir`, and unmounts its disks.
 pub(crate) fn stop(dir: &Path) -> io::Result<()> {
-    for entry in entries(dir)?.iter().filter(|entry| *entry != WHOLE) {
-        let path = dir.join(entry);
-        // XFS fails even `stat` after it was shut down.
-        let has_failed = path
-            .symlink_metadata()
-            .is_err_and(|error| error.raw_os_error() == Some(libc::EIO));
-        if !path.is_dir() && !has_failed {
-            continue;
-        }
+    // XFS fails even `stat` after it was shut down.
+    let has_failed = |path: &Path| {
+        let metadata = path.symlink_metadata();
+        metadata.is_err_and(|error| error.raw_os_error() == Some(libc::EIO))
+    };
+    let entries = entries(dir)?.into_iter().filter(|entry| entry != WHOLE);
+    let paths = Vec::from_iter(entries.map(|entry| dir.join(entry)));
+    let paths = paths.iter().map(PathBuf::as_path);
+    let paths = Vec::from_iter(paths.filter(|path| path.is_dir() || has_failed(path)));
+    let found = processes::below_any(&paths);
+    for path in &paths {
         // A process that waits for a frozen file system cannot be killed. The mount may be in another namespace.
-        let found = processes::below(&path);
-        let roots = found
-            .iter()
-            .map(|found| format!("/proc/{}/root", found.pid));
+        let roots = found.iter().filter(|found| found.path.starts_with(path));
+        let roots = roots.map(|found| format!("/proc/{}/root", found.pid));
         for root in roots.chain(["/".into()]) {
-            let path = Path::new(&root).join(path.strip_prefix("/").unwrap_or(&path));
+            let path = Path::new(&root).join(path.strip_prefix("/").unwrap_or(path));
             for path in [path.join(Pool::IN_DATA_DIR), path] {
                 let _ = LoopMount::open(&path).and_then(|mount| mount.set_frozen(false));
             }
         }
-        processes::kill_below(&path);
-        if has_failed || LoopMount::open(&path).is_ok() {
-            unmount(&path, UnmountFlags::DETACH)?;
+    }
+    processes::kill_below(&paths);
+    for path in paths {
+        if has_failed(path) || LoopMount::open(path).is_ok() {
+            unmount(path, UnmountFlags::DETACH)?;
         }
     }
     Ok(())

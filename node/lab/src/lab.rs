@@ -356,7 +356,7 @@ impl Lab {
         self.kill_daemon(index);
         let node = &mut self.nodes[index];
         let _ = node.disk.as_mut().map(|disk| disk.set_stalled(false));
-        processes::kill_below(&node.dir);
+        processes::kill_below(&[&node.dir]);
         node.boots += 1;
     }
 

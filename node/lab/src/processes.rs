@@ -55,13 +55,18 @@ impl Process {
 /// The processes of the nodes at or below `dir`, daemons first.
 #[must_use]
 pub fn below(dir: &Path) -> Vec<Process> {
+    below_any(&[dir])
+}
+
+/// As [`below`], in one scan of all processes.
+pub(crate) fn below_any(dirs: &[&Path]) -> Vec<Process> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let found = entries.filter_map(|entry| {
         let pid = entry.file_name().to_str()?.parse().ok()?;
-        identify(&entry.path(), dir)?;
+        identify(&entry.path(), dirs)?;
         let fd = pidfd_open(Pid::from_raw(pid)?, PidfdFlags::empty()).ok()?;
         // Again, because the id may have been reused before it was opened.
-        let (role, path) = identify(&entry.path(), dir)?;
+        let (role, path) = identify(&entry.path(), dirs)?;
         Some(Process {
             pid,
             role,
@@ -74,13 +79,13 @@ pub fn below(dir: &Path) -> Vec<Process> {
     found
 }
 
-/// Kills the processes of the nodes at or below `dir`, and waits until they have exited.
-pub fn kill_below(dir: &Path) {
+/// Kills the processes of the nodes at or below `dirs`, and waits until they have exited.
+pub(crate) fn kill_below(dirs: &[&Path]) {
     let deadline = Instant::now() + KILL_TIMEOUT;
     // A process that is inside `exec` has no command line yet, so one empty scan proves nothing.
     let mut empty_scans = 0;
     while empty_scans < 2 && Instant::now() < deadline {
-        let found = below(dir);
+        let found = below_any(dirs);
         found.iter().for_each(|found| found.signal(Signal::KILL));
         for process in &found {
             let _ = wait::ready([Watched::readable(&process.fd)], Some(deadline));
@@ -90,7 +95,7 @@ pub fn kill_below(dir: &Path) {
     }
 }
 
-fn identify(process: &Path, dir: &Path) -> Option<(Role, PathBuf)> {
+fn identify(process: &Path, dirs: &[&Path]) -> Option<(Role, PathBuf)> {
     let line = fs::read(process.join("cmdline")).ok()?;
     let words: Vec<&[u8]> = line.split(|byte| *byte == 0).collect();
     let option = |name: &[u8]| Some(words.windows(2).find(|pair| pair[0] == name)?[1].to_vec());
@@ -110,5 +115,7 @@ fn identify(process: &Path, dir: &Path) -> Option<(Role, PathBuf)> {
         _ => return None,
     };
     let path = Path::new(OsStr::from_bytes(&path));
-    path.starts_with(dir).then(|| (role, path.into()))
+    dirs.iter()
+        .any(|dir| path.starts_with(dir))
+        .then(|| (role, path.into()))
 }
