@@ -3,7 +3,7 @@
 //! An rkyv archive has a fixed layout, so a plain new field would make all stored records unreadable. An added field
 //! takes no space in the archive. Its value is stored in a table before it, unless it is the type's default:
 //!
-//! ```
+//! ```ignore
 #![doc = include_str!("../../tests/wire/examples/added_fields.rs")]
 //! ```
 //!

@@ -4,7 +4,7 @@ use super::{Frame, FrameError, HEADER_BYTES, Limits};
 
 /// Collects bytes and returns frames. Buffers at most one frame of the largest size.
 ///
-/// ```
+/// ```ignore
 #[doc = include_str!("../../tests/wire/examples/frame_decoder.rs")]
 /// ```
 #[derive(Debug)]

@@ -3,7 +3,7 @@
 //! A record is a 16-byte header ([`HEADER_BYTES`]: kind, version, mandatory bit, length, CRC-32C)
 //! and an rkyv archive. A derive and one line make a type a record:
 //!
-//! ```
+//! ```ignore
 #![doc = include_str!("../../tests/wire/examples/record.rs")]
 //! ```
 //!

@@ -8,7 +8,7 @@ use super::{
 /// with their number and a checksum of all bytes before it. So a cut, shortened or reordered
 /// sequence is detected.
 ///
-/// ```
+/// ```ignore
 #[doc = include_str!("../../tests/wire/examples/record_sequence.rs")]
 /// ```
 #[derive(Clone, Debug)]
