@@ -3,6 +3,7 @@
 use std::cell::Cell;
 use std::fs::File;
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
 use crate::{BootFilesError, Limits};
@@ -59,6 +60,8 @@ pub(crate) struct Meter<'a> {
     most: u64,
     left: Cell<u64>,
     is_browsing: bool,
+    /// Ranges that must not be read, ascending and disjoint.
+    lost: &'a [Range<u64>],
 }
 
 impl<'a> Meter<'a> {
@@ -70,13 +73,15 @@ impl<'a> Meter<'a> {
             most,
             left: Cell::new(most),
             is_browsing: false,
+            lost: &[],
         }
     }
 
     /// Files may have any size, so the caller ends the work by failing a read.
-    pub(crate) fn for_browsing(disk: &'a dyn ReadAt) -> Self {
+    pub(crate) fn for_browsing(disk: &'a dyn ReadAt, lost: &'a [Range<u64>]) -> Self {
         Self {
             is_browsing: true,
+            lost,
             ..Self::new(
                 disk,
                 &Limits {
@@ -89,6 +94,7 @@ impl<'a> Meter<'a> {
     pub(crate) fn whole(&self) -> Region<'_> {
         Region {
             meter: self,
+            mapping: self,
             start: 0,
             size: self.size,
         }
@@ -101,8 +107,28 @@ impl<'a> Meter<'a> {
             .set(left.ok_or(BootFilesError::TooManyReads { most })?);
         Ok(())
     }
+}
+
+/// The address space of a [`Region`]: a disk, or a volume that is composed of other regions. Callers stay within its size.
+pub(crate) trait Mapping {
+    fn read(&self, buffer: &mut [u8], offset: u64) -> Result<(), BootFilesError>;
+    /// Whether any byte of `range`, which is not empty, is lost.
+    fn is_lost(&self, range: Range<u64>) -> bool;
+}
+
+impl Mapping for Meter<'_> {
+    fn is_lost(&self, range: Range<u64>) -> bool {
+        let first = self.lost.partition_point(|lost| lost.end <= range.start);
+        let mut overlapping = self.lost[first..]
+            .iter()
+            .take_while(|lost| lost.start < range.end);
+        overlapping.any(|lost| !lost.is_empty())
+    }
 
     fn read(&self, buffer: &mut [u8], offset: u64) -> Result<(), BootFilesError> {
+        if !buffer.is_empty() && self.is_lost(offset..offset + buffer.len() as u64) {
+            return Err(BootFilesError::Lost { offset });
+        }
         self.charge((buffer.len() as u64).saturating_add(COST_OF_A_READ))?;
         let read = self.disk.read_exact_at(buffer, offset);
         read.map_err(|source| BootFilesError::Read {
@@ -113,10 +139,11 @@ impl<'a> Meter<'a> {
     }
 }
 
-/// A part of the disk: a partition, or all of it.
+/// A disk, a logical volume, or a part of one.
 #[derive(Clone, Copy)]
 pub(crate) struct Region<'a> {
     meter: &'a Meter<'a>,
+    mapping: &'a dyn Mapping,
     start: u64,
     size: u64,
 }
@@ -124,6 +151,43 @@ pub(crate) struct Region<'a> {
 impl<'a> Region<'a> {
     pub(crate) fn size(&self) -> u64 {
         self.size
+    }
+
+    /// Its place on the disk or logical volume.
+    pub(crate) fn range(&self) -> Range<u64> {
+        self.start..self.start + self.size
+    }
+
+    /// The first `size` bytes of `mapping`, with the limits of this region.
+    pub(crate) fn mapped(&self, mapping: &'a dyn Mapping, size: u64) -> Self {
+        Self {
+            meter: self.meter,
+            mapping,
+            start: 0,
+            size,
+        }
+    }
+
+    /// Whether any byte of `range` is lost. Bytes past the end of the region are not.
+    pub(crate) fn is_lost(&self, range: Range<u64>) -> bool {
+        let end = range.end.min(self.size);
+        range.start < end
+            && self
+                .mapping
+                .is_lost(self.start + range.start..self.start + end)
+    }
+
+    /// Whether a byte is lost that none of the ranges covers.
+    pub(crate) fn is_lost_outside(&self, mut covered: Vec<Range<u64>>) -> bool {
+        covered.sort_unstable_by_key(|range| range.start);
+        let mut end = 0;
+        for range in covered {
+            if self.is_lost(end..range.start) {
+                return true;
+            }
+            end = end.max(range.end);
+        }
+        self.is_lost(end..self.size)
     }
 
     /// Whether a damaged directory block is an error. A boot may succeed without the names in it.
@@ -145,6 +209,7 @@ impl<'a> Region<'a> {
         let most = self.size.checked_sub(start).filter(|most| *most > 0)?;
         Some(Self {
             meter: self.meter,
+            mapping: self.mapping,
             start: self.start + start,
             size: size.min(most),
         })
@@ -174,7 +239,7 @@ impl<'a> Region<'a> {
             let what = "it points past the end of its partition";
             return Err(BootFilesError::Damaged { place, what });
         }
-        self.meter.read(buffer, self.start + offset)
+        self.mapping.read(buffer, self.start + offset)
     }
 
     pub(crate) fn read_array<const N: usize>(

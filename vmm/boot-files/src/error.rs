@@ -19,6 +19,12 @@ pub enum BootFilesError {
         #[source]
         source: io::Error,
     },
+    /// A structure overlaps a range that the caller has declared lost.
+    #[error("the metadata at offset {offset} of the disk is lost")]
+    Lost {
+        /// Where the structure begins.
+        offset: u64,
+    },
     /// Structures on the disk contradict themselves.
     #[error("the {place} is corrupt: {what}")]
     Damaged {
@@ -110,7 +116,9 @@ impl BootFilesError {
     /// What a user can do.
     pub fn fix(&self) -> &'static str {
         match self {
-            Self::Read { .. } => "check that the image is complete and its storage is readable",
+            Self::Read { .. } | Self::Lost { .. } => {
+                "check that the image is complete and its storage is readable"
+            }
             Self::Damaged { .. } => "repair the image, for example with fsck, or download it again",
             Self::OtherMachine { .. } => "use the x86-64 (amd64) image",
             Self::TooLarge { .. } => {

@@ -275,6 +275,30 @@ impl Tree for Fat<'_> {
         }
     }
 
+    fn has_lost_data(&self, file: Node) -> Result<bool, BootFilesError> {
+        let mut next = Some(file.id).filter(|cluster| self.is_cluster(*cluster));
+        let mut rest = file.size;
+        // A chain with more clusters than the table has entries is a cycle.
+        for _ in 0..self.clusters.min(self.table.len() as u64) {
+            let Some(cluster) = next.filter(|_| rest > 0) else {
+                break;
+            };
+            let at = self.data_at + (cluster - 2) * self.cluster_size;
+            let length = rest.min(self.cluster_size);
+            if self.region.is_lost(at..at + length) {
+                return Ok(true);
+            }
+            (next, rest) = (self.next(cluster), rest - length);
+        }
+        match rest {
+            0 => Ok(false),
+            _ => Err(BootFilesError::Damaged {
+                place: PLACE,
+                what: "a file is larger than its cluster chain",
+            }),
+        }
+    }
+
     fn attributes(&self, node: Node) -> Result<Attributes, BootFilesError> {
         Ok(Attributes {
             mode: if node.kind == Kind::Folder {

@@ -1,6 +1,7 @@
 //! The GUID partition table (UEFI 2.10, section 5.3). Callers do the reading, because they treat a truncated disk differently.
 
 use crate::disk::{le32, le64};
+use crate::tree::uuid_text;
 
 /// The number of entries that partitioning tools create. Further entries are ignored.
 const MAX_ENTRIES: u32 = 128;
@@ -40,4 +41,10 @@ impl Header {
 /// A partition's first and last sector, from the start of its entry; `None` if the entry is unused.
 pub fn partition_sectors(entry: &[u8; 48]) -> Option<(u64, u64)> {
     (entry[..16] != [0; 16]).then(|| (le64(entry, 32), le64(entry, 40)))
+}
+
+/// A partition's unique GUID as text. Its first three fields are little-endian (UEFI 2.10, appendix A).
+pub(crate) fn partition_uuid(entry: &[u8; 48]) -> String {
+    const ORDER: [usize; 16] = [3, 2, 1, 0, 5, 4, 7, 6, 8, 9, 10, 11, 12, 13, 14, 15];
+    uuid_text(&ORDER.map(|index| entry[16 + index]))
 }

@@ -16,6 +16,7 @@ pub mod gpt;
 mod grub;
 pub mod interfaces;
 mod kernel;
+mod lvm;
 mod method;
 mod partitions;
 mod specification;

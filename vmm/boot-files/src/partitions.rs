@@ -2,18 +2,21 @@
 
 use crate::BootFilesError;
 use crate::disk::{Region, le16, le32};
-use crate::gpt::{Header, partition_sectors};
+use crate::gpt::{Header, partition_sectors, partition_uuid};
 
 /// A partition, or the whole disk if it has no table.
 pub(crate) struct Partition<'a> {
     /// As GRUB names it, such as `hd0,gpt2`.
     pub(crate) name: String,
+    /// The `PARTUUID`, as `blkid` prints it.
+    pub(crate) uuid: Option<String>,
     pub(crate) region: Region<'a>,
 }
 
 /// Linux has the same limit.
 const MOST_LOGICAL: u32 = 60;
 
+const DISK_ID_OFFSET: usize = 440;
 const SIGNATURE_OFFSET: usize = 510;
 const SIGNATURE: u16 = 0xaa55;
 const FIRST_ENTRY: usize = 446;
@@ -40,6 +43,7 @@ pub(crate) fn list(disk: Region<'_>) -> Result<Vec<Partition<'_>>, BootFilesErro
     }
     found.push(Partition {
         name: "hd0".to_owned(),
+        uuid: None,
         region: disk,
     });
     Ok(found)
@@ -62,14 +66,16 @@ fn gpt<'a>(
         return Err(BootFilesError::Damaged { place: PLACE, what });
     }
     for (index, offset) in header.entry_offsets(sector).enumerate() {
-        let sectors = partition_sectors(&disk.read_array(PLACE, offset)?);
+        let entry = disk.read_array(PLACE, offset)?;
+        let sectors = partition_sectors(&entry);
         let Some((first, last)) = sectors.filter(|(first, last)| first <= last) else {
             continue;
         };
         let size = (last - first).saturating_add(1).saturating_mul(sector);
         if let Some(region) = disk.part(first.saturating_mul(sector), size) {
             let name = format!("hd0,gpt{}", index + 1);
-            found.push(Partition { name, region });
+            let uuid = Some(partition_uuid(&entry));
+            found.push(Partition { name, uuid, region });
         }
     }
     Ok(())
@@ -91,7 +97,8 @@ fn mbr<'a>(disk: Region<'a>, found: &mut Vec<Partition<'a>>) -> Result<(), BootF
     let mut add = |number: u32, first: u64, count: u64| {
         if let Some(region) = disk.part(first * 512, count * 512) {
             let name = format!("hd0,msdos{number}");
-            found.push(Partition { name, region });
+            let uuid = Some(format!("{:08x}-{number:02x}", le32(&table, DISK_ID_OFFSET)));
+            found.push(Partition { name, uuid, region });
         }
     };
     let mut extended = None;

@@ -86,6 +86,9 @@ pub(crate) trait Tree {
     fn attributes(&self, node: Node) -> Result<Attributes, BootFilesError>;
     fn journal(&self) -> Result<Journal, BootFilesError>;
 
+    /// Whether any data of a file or link is in a lost range. Reads only metadata.
+    fn has_lost_data(&self, file: Node) -> Result<bool, BootFilesError>;
+
     /// How many bytes from `offset` on are known to be a hole.
     fn hole(&self, _file: Node, _offset: u64) -> Result<u64, BootFilesError> {
         Ok(0)

@@ -373,6 +373,35 @@ impl Tree for Xfs<'_> {
         log::state(self)
     }
 
+    fn has_lost_data(&self, file: Node) -> Result<bool, BootFilesError> {
+        let inode = self.inode(file.id)?;
+        let size = match file.kind {
+            Kind::Link if inode.format == LOCAL => 0,
+            // The target follows a header.
+            Kind::Link => file.size.saturating_add(self.block_size),
+            _ => file.size,
+        };
+        let mut offset = 0;
+        while offset < size {
+            let run = self.run(&inode, offset / self.block_size)?;
+            let length = run
+                .blocks
+                .saturating_mul(self.block_size)
+                .min(size - offset);
+            if let Some(start) = run.start.map(|block| self.place(block)) {
+                let end = start.saturating_add(length);
+                if end > self.region.size() {
+                    return damaged("a block number is out of range");
+                }
+                if self.region.is_lost(start..end) {
+                    return Ok(true);
+                }
+            }
+            offset += length;
+        }
+        Ok(false)
+    }
+
     fn hole(&self, file: Node, offset: u64) -> Result<u64, BootFilesError> {
         let inode = self.inode(file.id)?;
         let run = self.run(&inode, offset / self.block_size)?;

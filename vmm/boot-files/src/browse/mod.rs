@@ -1,11 +1,18 @@
 //! Lists and reads files on the disks of a VM. The work is not limited here: run it in a process with limits.
 
+mod choose;
+mod fstab;
 mod locate;
+mod loss;
+mod probe;
+mod scan;
+mod volume;
 
 use std::collections::BTreeSet;
 use std::io;
 
-use crate::disk::Meter;
+pub use self::loss::{Affected, affected};
+use self::volume::Volume;
 pub use crate::tree::{Attributes, Journal, Kind};
 use crate::tree::{LONGEST_PATH, Node, Tree};
 use crate::{BootFilesError, ReadAt};
@@ -17,9 +24,9 @@ const BUFFER_BYTES: u64 = 1 << 20;
 pub struct Request<'a> {
     /// The path. Links in it are followed.
     pub path: &'a str,
-    /// The name of the disk.
+    /// The name of the disk, or an LVM logical volume as `VG/LV`.
     pub disk: Option<&'a str>,
-    /// The partition, or 0 for a whole disk. With it, `/etc/fstab` is ignored.
+    /// The partition, or 0 for a whole disk or a logical volume. With it, `/etc/fstab` is ignored.
     pub partition: Option<u32>,
     /// Whether to read data and subdirectories too.
     pub content: bool,
@@ -30,7 +37,7 @@ pub struct Request<'a> {
 pub enum Event<'a> {
     /// The file system that has the path. This comes first.
     Source {
-        /// The index of its disk.
+        /// The index of its disk. For a logical volume, that of its first extent.
         disk: usize,
         /// Its place and type.
         description: &'a str,
@@ -90,15 +97,18 @@ pub fn read(
     request: &Request<'_>,
     emit: &mut Receiver<'_>,
 ) -> Result<(), Error> {
-    let meters = Vec::from_iter(disks.iter().map(|(_, disk)| Meter::for_browsing(*disk)));
-    let mut all = Vec::new();
-    for (index, meter) in meters.iter().enumerate() {
-        locate::scan(index, disks[index].0, meter, &mut all);
-    }
-    let (found, mounts) = locate::find(&all, request)?;
+    scan::scan(disks, &[], |scan| read_from(&scan.volumes, request, emit))
+}
+
+fn read_from(
+    all: &[Volume<'_>],
+    request: &Request<'_>,
+    emit: &mut Receiver<'_>,
+) -> Result<(), Error> {
+    let (found, mounts) = locate::find(all, request)?;
     let tree = found.system.tree()?;
     emit(Event::Source {
-        disk: found.system.disk,
+        disk: found.system.location.disk,
         description: &found.system.description,
         journal: tree.journal()?,
     })?;

@@ -225,7 +225,7 @@ impl<'a> Ext<'a> {
         let mut node = inode.map.to_vec();
         let mut most_height = HIGHEST_TREE;
         // Where the next extent begins, as far as the way down tells.
-        let mut next = u64::from(u32::MAX);
+        let mut next = u64::MAX;
         loop {
             let (count, height) = (usize::from(le16(&node, 2)), le16(&node, 6));
             if le16(&node, 0) != EXTENT_MAGIC || height > most_height {
@@ -297,11 +297,24 @@ impl<'a> Ext<'a> {
             }
         };
         let mut block = u64::from(le32(&inode.map, slot * 4));
+        let mut blocks = 1;
         while span > 1 && block != 0 {
             span /= per_block;
-            let mut pointer = [0; 4];
-            self.read_block(block, index / span * 4, &mut pointer)?;
-            block = u32::from_le_bytes(pointer).into();
+            // Reading ahead in the last table finds consecutive blocks, which saves most lookups in a large file.
+            let mut pointers = [[0; 4]; 64];
+            let count = if span == 1 {
+                (per_block - index).min(64)
+            } else {
+                1
+            };
+            let pointers = &mut pointers[..count as usize];
+            self.read_block(block, index / span * 4, pointers.as_flattened_mut())?;
+            block = u32::from_le_bytes(pointers[0]).into();
+            let pointers = pointers.iter().map(|it| u64::from(u32::from_le_bytes(*it)));
+            blocks = pointers
+                .zip(block..)
+                .take_while(|(found, next)| found == next)
+                .count() as u64;
             index %= span;
         }
         match block {
@@ -311,7 +324,7 @@ impl<'a> Ext<'a> {
             }),
             start => Ok(Run {
                 start: Some(start),
-                blocks: 1,
+                blocks,
             }),
         }
     }
@@ -414,6 +427,43 @@ impl Tree for Ext<'_> {
 
     fn journal(&self) -> Result<Journal, BootFilesError> {
         journal::state(self)
+    }
+
+    fn has_lost_data(&self, file: Node) -> Result<bool, BootFilesError> {
+        let inode = self.inode(file.id)?;
+        if file.kind == Kind::Link && file.size < inode.map.len() as u64 {
+            return Ok(false);
+        }
+        if inode.flags & INODE_INLINE != 0 {
+            return feature("inline_data");
+        }
+        let mut offset = 0;
+        while offset < file.size {
+            let run = self.run(&inode, offset / self.block_size)?;
+            let length = run
+                .blocks
+                .saturating_mul(self.block_size)
+                .min(file.size - offset);
+            if let Some(start) = run.start {
+                let end = start + length.div_ceil(self.block_size);
+                if end > self.blocks {
+                    return damaged("a block number is out of range");
+                }
+                let is_lost = |block: u64, length| {
+                    let at = block.saturating_mul(self.block_size);
+                    self.region.is_lost(at..at.saturating_add(length))
+                };
+                // With `data=journal`, a recovery overwrites blocks with their copies in the journal.
+                let mut copies = self.replayed.range(start..end);
+                if is_lost(start, length)
+                    || copies.any(|(_, it)| is_lost(it.block, self.block_size))
+                {
+                    return Ok(true);
+                }
+            }
+            offset += length;
+        }
+        Ok(false)
     }
 
     fn hole(&self, file: Node, offset: u64) -> Result<u64, BootFilesError> {

@@ -9,6 +9,9 @@ mod hostile;
 mod image;
 mod interfaces;
 mod kernels;
+mod loss;
+mod lvm;
+mod lvm_image;
 mod method;
 mod mutated;
 #[path = "../../../../node/network/src/mutation.rs"]
