@@ -108,18 +108,18 @@ fn is_copy(volume: &Volume<'_>, all: &[Volume<'_>]) -> bool {
 
 /// An unreadable volume on another disk that may be the real root. `root` could then be left over from an earlier installation.
 fn rival<'a>(root: &Volume<'_>, volumes: &[&'a Volume<'a>]) -> Option<&'a Volume<'a>> {
-    // VMs boot from their first disk.
-    if root.disks().contains(&0) {
-        return None;
-    }
     let fstab = fstab(root);
     let names_itself = fstab.root.as_ref().is_some_and(|it| root.is_named(it));
+    // VMs boot from their first disk.
+    if root.location.disk == 0 || names_itself && root.disks().contains(&0) {
+        return None;
+    }
     volumes.iter().copied().find(|volume| {
         volume.class() != Class::Irrelevant
             && volume
                 .disks()
                 .iter()
-                .any(|disk| !root.disks().contains(disk))
+                .any(|disk| *disk != root.location.disk)
             && is_root(volume).is_none()
             && !(names_itself && fstab.mounts.values().any(|it| volume.is_named(it)))
     })

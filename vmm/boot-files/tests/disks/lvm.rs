@@ -373,6 +373,26 @@ fn a_root_on_another_disk_is_not_used_while_the_real_one_may_be_unreadable() {
 }
 
 #[test]
+fn a_root_in_a_group_that_only_begins_on_the_first_disk_must_name_itself() {
+    let volumes = [
+        volume("thin", 't', &[(SIZE, "type = \"thin\"".into())]),
+        volume("linear", 'l', &[striped(SIZE, &[(1, 0)])]),
+    ];
+    let text = group("vg", 'g', 1, "ab", &volumes);
+    let name = |fstab| {
+        cat(
+            &[
+                &physical('a', &text, &[]),
+                &physical('b', &text, &root("linear", fstab)),
+            ],
+            "/name",
+        )
+    };
+    assert_choose(&name(""), "LVM thin");
+    assert_eq!(name("/dev/vg/linear /"), "linear");
+}
+
+#[test]
 fn mutated_metadata_with_valid_checksums_gives_a_file_or_an_error() {
     let content = [root("new", "/dev/vg/srv /srv"), data("srv")].concat();
     let volumes = [
