@@ -9,6 +9,7 @@ mod mutated;
 #[path = "../../../network/src/mutation.rs"]
 mod mutation;
 mod refused;
+mod seeds;
 
 use std::fs::{self, File};
 use std::ops::ControlFlow;

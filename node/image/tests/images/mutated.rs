@@ -73,7 +73,7 @@ fn gpt() -> Vec<u8> {
     )
 }
 
-fn archived(disk: &[u8]) -> Vec<u8> {
+pub(crate) fn archived(disk: &[u8]) -> Vec<u8> {
     let mut header = tar::Header::new_ustar();
     header.set_size(disk.len() as u64);
     let mut archive = tar::Builder::new(Vec::new());
@@ -81,15 +81,14 @@ fn archived(disk: &[u8]) -> Vec<u8> {
     archive.into_inner().unwrap()
 }
 
-fn compressed(bytes: &[u8]) -> Vec<u8> {
+pub(crate) fn compressed(bytes: &[u8]) -> Vec<u8> {
     let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
     encoder.write_all(bytes).unwrap();
     encoder.finish().unwrap()
 }
 
-#[test]
-fn mutated_images_are_read_within_the_limits() {
-    let samples = [
+pub(crate) fn samples() -> Vec<Vec<u8>> {
+    vec![
         // VMDK, dynamic VHD, fixed VHD and VDI.
         image(1024, &[(0, b"KDMV\x01"), (12, &[64])]),
         image(1024, &[(0, b"conectix"), (54, &[0x80])]),
@@ -100,7 +99,12 @@ fn mutated_images_are_read_within_the_limits() {
         gpt(),
         archived(&gpt()),
         compressed(&archived(&gpt())),
-    ];
+    ]
+}
+
+#[test]
+fn mutated_images_are_read_within_the_limits() {
+    let samples = samples();
     let dir = tempfile::tempdir().unwrap();
     mutation::run(&samples, 600, |bytes| {
         let file = tempfile::NamedTempFile::new_in(dir.path()).unwrap();
@@ -148,8 +152,8 @@ const XZ: &str = "\
     hc33IOMhB9ddZJ9QYFqiepB1CGmtcg/XXyV2oGBTBXzHvL+Oyeo2yARHnuAAAAAAsdEXQSWmvn0AAZEDgKABAPGx9X+xxGf7\
     AgAAAAAEWVo=";
 
-#[test]
-fn mutated_xz_zstd_and_bzip2_yield_the_original_disk_or_an_error() {
+/// [`disk_with_text`] as xz, zstd and bzip2.
+pub(crate) fn compressed_samples() -> [Vec<u8>; 3] {
     let original = disk_with_text();
     let xz = data_encoding::BASE64.decode(XZ.as_bytes()).unwrap();
     let mut zstd = zstd::Encoder::new(Vec::new(), 3).unwrap();
@@ -157,7 +161,12 @@ fn mutated_xz_zstd_and_bzip2_yield_the_original_disk_or_an_error() {
     zstd.write_all(&original).unwrap();
     let mut bzip2 = bzip2::write::BzEncoder::new(Vec::new(), bzip2::Compression::fast());
     bzip2.write_all(&original).unwrap();
-    let samples = [xz, zstd.finish().unwrap(), bzip2.finish().unwrap()];
+    [xz, zstd.finish().unwrap(), bzip2.finish().unwrap()]
+}
+
+#[test]
+fn mutated_xz_zstd_and_bzip2_yield_the_original_disk_or_an_error() {
+    let (original, samples) = (disk_with_text(), compressed_samples());
     let dir = tempfile::tempdir().unwrap();
     mutation::run(&samples, 600, |bytes| {
         let file = tempfile::NamedTempFile::new_in(dir.path()).unwrap();

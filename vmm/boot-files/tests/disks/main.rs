@@ -16,6 +16,8 @@ mod method;
 mod mutated;
 #[path = "../../../../node/network/src/mutation.rs"]
 mod mutation;
+mod seeds;
+mod sparse;
 mod specification;
 mod storage;
 mod syslinux;

@@ -40,7 +40,7 @@ fn boots_within_limits(disk: &[u8]) -> bool {
 
 /// An XFS file system with short-form and block directories, a symlink, an extent list and an extent tree. Blocks and inodes
 /// have 512 bytes, so an inode's number is that of its block.
-fn xfs(version: u8) -> Vec<u8> {
+pub(crate) fn xfs(version: u8) -> Vec<u8> {
     let (inode_version, core, directory_header, tree_header) = match version {
         5 => (3, 176, 64, 72),
         _ => (2, 100, 16, 24),
@@ -91,7 +91,7 @@ fn xfs(version: u8) -> Vec<u8> {
 }
 
 /// An ext4 file system with 1 KiB blocks, whose `grub.cfg` has its content only in the journal.
-fn ext4_with_pending_journal() -> Vec<u8> {
+pub(crate) fn ext4_with_pending_journal() -> Vec<u8> {
     const MAGIC: u32 = 0xc03b_3998;
     let kernel = kernel("ext4");
     let mut disk = vec![0; 20 * 1024];
