@@ -1,13 +1,13 @@
 //! The seeds of the fuzz targets in `node/fuzz`. If `FUZZ_CORPUS` names a directory, they are written there.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::path::Path;
 use std::{env, io};
 
 use godwit_boot_files::ReadAt;
-use godwit_boot_files::browse::{Request, affected, read};
+use godwit_boot_files::browse::{Event, Request, affected, read};
 
 use crate::image::{self, fat, fat_with_width, gpt};
 use crate::lvm_image::{group, physical, striped, volume};
@@ -18,6 +18,7 @@ use crate::{Memory, mutated};
 struct Recorder<'a> {
     disk: &'a dyn ReadAt,
     pieces: RefCell<BTreeMap<u32, [u8; PIECE]>>,
+    last_offset: Cell<u64>,
 }
 
 impl ReadAt for Recorder<'_> {
@@ -26,6 +27,7 @@ impl ReadAt for Recorder<'_> {
     }
 
     fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        self.last_offset.set(offset);
         let piece_bytes = PIECE as u64;
         for index in offset / piece_bytes..(offset + buffer.len() as u64).div_ceil(piece_bytes) {
             let mut piece = [0; PIECE];
@@ -38,15 +40,18 @@ impl ReadAt for Recorder<'_> {
     }
 }
 
-/// Extracts everything, and returns the number of events.
-fn extract(disk: &dyn ReadAt) -> usize {
+/// Extracts everything, calls `on_data` after each read of file data, and returns the number of events.
+fn extract(disk: &dyn ReadAt, mut on_data: impl FnMut()) -> usize {
     let request = Request {
         path: "/",
         content: true,
         ..Request::default()
     };
     let mut events = 0;
-    read(&[("d", disk)], &request, &mut |_| {
+    read(&[("d", disk)], &request, &mut |event| {
+        if let Event::Data(..) = event {
+            on_data();
+        }
         events += 1;
         Ok(())
     })
@@ -54,20 +59,24 @@ fn extract(disk: &dyn ReadAt) -> usize {
     events
 }
 
-/// Saves the parts of `disk` that the readers need, with its last sector marked as lost.
+/// Saves the parts of `disk` that the readers need, with a sector of file data marked as lost. The fuzzer rarely finds one.
 fn save_sparse(target: &str, name: &str, disk: &dyn ReadAt) {
     let recorder = Recorder {
         disk,
         pieces: RefCell::default(),
+        last_offset: Cell::default(),
     };
-    let events = extract(&recorder);
+    let mut lost = 0;
+    let events = extract(&recorder, || {
+        lost = (recorder.last_offset.get() / 512) as u32;
+    });
     let sectors = (disk.size() / 512) as u32;
-    let mut input = [sectors, sectors - 1, 1].map(u32::to_le_bytes).concat();
+    let mut input = [sectors, lost, 1].map(u32::to_le_bytes).concat();
     for (index, piece) in recorder.pieces.take() {
         input.extend(index.to_le_bytes().iter().chain(&piece));
     }
     let sparse = Sparse::decode(&input).unwrap();
-    assert_eq!(extract(&sparse), events, "{name}");
+    assert_eq!(extract(&sparse, || {}), events, "{name}");
     affected(&[("d", &sparse)], &[vec![sparse.lost.clone()]], &mut |_| {
         Ok(())
     })
@@ -196,7 +205,7 @@ fn the_seeds_for_lvm_are_readable() {
         let text = group("vg", 'g', 2, "ab", &volumes);
         let mut content = fat(&[("/etc/fstab", b"")]);
         content.resize(32 << 10, 0);
-        extract(&Memory(&physical('a', &text, &content)));
+        extract(&Memory(&physical('a', &text, &content)), || {});
         // The text wraps around, and a part of the first file is lost.
         let mut input = vec![255, 140, 2];
         input.resize(16, 0);
