@@ -27,6 +27,7 @@ const ARROWS: &[(&str, Option<&str>)] = &[
     ("control-plane/raft", Some("proto control-plane")),
     ("control-plane/simulation", Some("proto control-plane")),
     ("node/system", Some("proto")),
+    ("node/digests", Some("proto holes system")),
     ("node/client", Some("proto system")),
     ("node/rbd", Some("proto")),
     ("node/backup-crypto", Some("")),
@@ -34,12 +35,15 @@ const ARROWS: &[(&str, Option<&str>)] = &[
     ("node/backup", Some("backup-crypto tls")),
     ("node/import", Some("")),
     ("node/image", Some("proto boot-files system")),
-    ("node/storage", Some("proto control-plane system image rbd")),
+    (
+        "node/storage",
+        Some("proto control-plane system digests image rbd"),
+    ),
     ("node/network", Some("proto system")),
     ("node/peers", Some("proto migration system")),
     (
         "node/mirror",
-        Some("proto holes migration control-plane system"),
+        Some("proto holes migration control-plane system digests"),
     ),
     (
         "node/guest",

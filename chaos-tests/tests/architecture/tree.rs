@@ -8,12 +8,15 @@ use std::sync::OnceLock;
 use serde_json::Value;
 
 /// Build products and what tools leave behind; see `.gitignore`.
-const NOT_OURS: [&str; 5] = [
+const NOT_OURS: [&str; 8] = [
     ".git",
     "target",
     "proto/fuzz/target",
     "proto/fuzz/corpus",
     "proto/fuzz/artifacts",
+    "node/fuzz/target",
+    "node/fuzz/corpus",
+    "node/fuzz/artifacts",
 ];
 /// More files than the repository will have for a long time; ends a walk that went astray.
 const MAX_FILES: usize = 20_000;

@@ -82,7 +82,7 @@ fn desired_guest(state: &State, guest: &Guest, (epoch, role): (Epoch, Role)) -> 
     let mut shared = machine
         .disks
         .iter()
-        .filter(|disk| disk.shared && !disk.is_rbd());
+        .filter(|disk| disk.shared && !disk.is_presented());
     DesiredGuest {
         id: guest.id,
         name: guest.meta.name.clone(),
@@ -196,8 +196,11 @@ pub fn machine(state: &State, guest: &Guest) -> GuestMachine {
         Some(MachineDisk {
             id: attachment.id.clone(),
             volume: volume.id,
-            pool: pool.path.clone(),
-            shared: pool.kind != PoolKind::Local,
+            pool: match volume.backup {
+                Some(_) => godwit_proto::cluster::BackupDisk::POOL_PATH.into(),
+                None => pool.path.clone(),
+            },
+            shared: pool.kind != PoolKind::Local || volume.backup.is_some(),
             size_bytes: volume.size_bytes,
             read_only: attachment.read_only,
         })

@@ -1,4 +1,4 @@
-//! Starts the periodic scrubs (REP-29).
+//! Starts the periodic scrubs (REP-29), and prepares plain volumes for their digests (DIG-03).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
@@ -16,6 +16,9 @@ const LONGEST_PAUSE: Duration = Duration::from_hours(1);
 /// How long a scrub that cannot begin delays the others on its node. A VM whose file was replaced never opens the new one.
 const OPEN_TIMEOUT: Duration = Duration::from_mins(10);
 
+/// The most volumes that get their metadata in one round. After an upgrade, all are due at once.
+const MAX_CONVERSIONS: usize = 4;
+
 /// Times on this leader's clock.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ScrubTimers {
@@ -25,6 +28,8 @@ pub(super) struct ScrubTimers {
     pauses: BTreeMap<NodeId, Duration>,
     /// Since when each requested scrub has waited for its writer to open the primary.
     unopened: BTreeMap<VolumeId, Duration>,
+    /// Since when each plain volume could have got its metadata.
+    plain: BTreeMap<VolumeId, Duration>,
 }
 
 impl Repairs {
@@ -32,6 +37,10 @@ impl Repairs {
     pub(super) fn due_scrubs(&mut self, now: Duration, state: &State) -> Vec<ReplicaCommand> {
         let before = take(&mut self.scrubs);
         let interval = Duration::from_secs(state.settings().replication.scrub_interval_s.into());
+        let (delay, mut commands) = (
+            Duration::from_secs(state.settings().digest_delay_s().into()),
+            Vec::new(),
+        );
         let (mut busy, mut due) = (BTreeSet::<NodeId>::new(), Vec::new());
         let (mut counts, mut in_first_scrub) = (BTreeMap::<NodeId, u32>::new(), BTreeSet::new());
         for volume in state.volumes().filter(|volume| !volume.erasing) {
@@ -39,6 +48,26 @@ impl Repairs {
                 continue;
             };
             *counts.entry(node).or_default() += 1;
+            if state.has_level_5()
+                && !delay.is_zero()
+                && replication.is_plain()
+                && replication.is_single()
+                && state.holds_lease(node)
+                && may_get_metadata(state, volume)
+                && volume
+                    .attached
+                    .and_then(|guest| state.migration_of(state.guest(guest)?))
+                    .is_none()
+            {
+                let since = before.plain.get(&volume.id).copied().unwrap_or(now);
+                self.scrubs.plain.insert(volume.id, since);
+                if self.has_passed(now, since + delay) && commands.len() < MAX_CONVERSIONS {
+                    commands.push(ReplicaCommand {
+                        volume: volume.id,
+                        change: ReplicaChange::AddMetadata,
+                    });
+                }
+            }
             let working = replication
                 .in_sync()
                 .filter(|replica| state.is_replica_working(replica));
@@ -73,13 +102,14 @@ impl Repairs {
             let guest = volume.attached.and_then(|guest| state.guest(guest));
             if self.has_passed(now, seen + interval.saturating_sub(age))
                 && guest.is_none_or(|guest| state.migration_of(guest).is_none())
+                // Their nodes check them together, which reads shared blocks once (DIG-09).
+                && !(state.has_level_5() && !delay.is_zero() && matches!(volume.holder, Some(ObjectRef::Snapshot(_))))
                 && (!replication.is_plain() || may_get_metadata(state, volume))
             {
                 due.push((last, volume));
             }
         }
         due.sort_by_key(|(last, _)| *last);
-        let mut commands = Vec::new();
         for (_, volume) in due {
             // After an upgrade all single replicas are overdue, and would keep their disks busy without a break.
             if let Some(node) = first_scrub_on(volume) {

@@ -73,6 +73,12 @@ pub fn requirement(state: &State, command: &Command) -> Option<Requirement> {
                 | WriterReport::Conflict { .. }
                 | WriterReport::Damage { .. },
             ) => (FeatureLevel::OPERATIONS, "verifying a replica"),
+            ReplicaChange::AddMetadata
+            | ReplicaChange::Mismatch { .. }
+            | ReplicaChange::Report(_, WriterReport::Mismatch { .. }) => {
+                (FeatureLevel::HEALTH, "verifying data against its digests")
+            }
+            ReplicaChange::Yield(..) => (FeatureLevel::HEALTH, "ending a copy in a full pool"),
             ReplicaChange::CancelScrub => (FeatureLevel::OPERATIONS, "canceling a scrub"),
             ReplicaChange::ClearDamage => (FeatureLevel::OPERATIONS, "clearing a volume's damage"),
             _ => (FeatureLevel::COMMITTED, "replicating a volume"),

@@ -52,6 +52,8 @@ pub struct Demand<'a> {
     /// The baseline of its last start, if it boots. Nodes that have it are preferred, because the guest may rely on it.
     pub(super) last_baseline: Option<BaselineId>,
     pub(super) selector: &'a Labels,
+    /// Whether it has the disk of a backup. A failover does not depend on that disk.
+    pub(super) needs_backup_keys: bool,
     pub(super) pools: Vec<PoolId>,
     /// The local volumes, which restrict the nodes on which the VM can start.
     pub(super) bound: Vec<Binding>,
@@ -175,6 +177,10 @@ impl<'a> Demand<'a> {
             pc: template.hardware.pc.into(),
             boot_cpu: guest.boot_cpu.filter(|_| purpose.is_move()),
             selector: &template.node_selector,
+            needs_backup_keys: !is_failover
+                && state
+                    .volumes_of(template)
+                    .any(|volume| volume.backup.is_some()),
             pools,
             favored: favored.iter().filter_map(slot).collect(),
             last_resort: match is_failover {

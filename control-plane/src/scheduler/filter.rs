@@ -467,6 +467,14 @@ pub fn check(
             });
         }
     }
+    if demand.needs_backup_keys && !node.may_have_backup_keys() {
+        let (key, wanted) = ("backup-keys".into(), "allow".into());
+        found.push(Rejection::Label {
+            key,
+            wanted,
+            found: None,
+        });
+    }
     found.extend(check_resources(state, demand, node));
     let ports = inventory
         .ports

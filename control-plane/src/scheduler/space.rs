@@ -45,6 +45,8 @@ pub struct LocalVolume {
     replicas: Vec<(NodeId, bool)>,
     /// The volume on the target that the copy will start from.
     seed: Option<VolumeId>,
+    /// See [`Replication::copy_bytes`](godwit_proto::cluster::Replication::copy_bytes).
+    copy_bytes: u64,
 }
 
 impl LocalVolume {
@@ -59,6 +61,7 @@ impl LocalVolume {
             pool: volume.mirrored().map_or(volume.pool, |found| found.pool),
             node: volume.node?,
             seed: None,
+            copy_bytes: volume.mirrored().map_or(0, |found| found.copy_bytes),
             replicas: replicas
                 .map(|replica| (replica.node, replica.is_usable()))
                 .collect(),
@@ -324,10 +327,10 @@ impl Space {
                 true => self.allocated(target, volume.id),
                 false => self.shared(target, volume.seed),
             };
+            let all = self.allocated(volume.node, volume.id);
             (
                 volume.pool,
-                self.allocated(volume.node, volume.id)
-                    .saturating_sub(present),
+                all.saturating_sub(present).max(volume.copy_bytes.min(all)),
             )
         });
         needs.collect()

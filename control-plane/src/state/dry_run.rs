@@ -231,6 +231,7 @@ fn next_of_migration(state: &State, vm: &Guest, found: &Migration) -> Command {
                 replica: replica.id,
                 version: replication.version,
                 bytes: 0,
+                damage: None,
             };
             let change = ReplicaChange::Report(replication.writer.term, admit);
             Some(Command::Replica(ReplicaCommand {

@@ -198,6 +198,12 @@ impl State {
                     format!("must not include {name}, which is being deleted"),
                 ));
             }
+            if volume.backup.is_some() && !attachment.read_only {
+                return Err(Refusal::invalid(
+                    "volumes",
+                    format!("must have {name} read-only, because it presents a backup"),
+                ));
+            }
             if volume.node.is_none() {
                 continue;
             }

@@ -162,6 +162,7 @@ impl State {
         check_hot_plug(guest)?;
         let volume = self.volumes.want(disk.volume)?;
         let found = match self.pools.want(volume.pool)?.kind {
+            _ if volume.backup.is_some() => return Ok(()),
             PoolKind::Rbd => "is in an RBD pool, so it cannot be added to a running VM",
             PoolKind::Local if volume.replication.is_none() => {
                 "has not been converted since the upgrade"
@@ -304,7 +305,10 @@ impl State {
     }
 
     fn pool_kind(&self, disk: &VolumeAttachment) -> Option<PoolKind> {
-        Some(self.pool(self.volume(disk.volume)?.pool)?.kind)
+        let volume = self.volume(disk.volume)?;
+        // Like a local disk, that of a backup can be removed from a running VM, and has no lease.
+        let kind = self.pool(volume.pool)?.kind;
+        Some(volume.backup.as_ref().map_or(kind, |_| PoolKind::Local))
     }
 
     /// The disk whose pool has the VM's disk lease. That pool must be the same for its process and for the next one.

@@ -55,7 +55,8 @@ impl State {
             PoolChange::Set {
                 size_bytes,
                 direct_io,
-            } => self.set_pool_options(context, id, *size_bytes, *direct_io)?,
+                verify_reads,
+            } => self.set_pool_options(context, id, *size_bytes, *direct_io, *verify_reads)?,
             PoolChange::Report(node, status) => self.report_pool(context, id, *node, status)?,
         };
         pool.meta.revision = context.revision;
@@ -95,6 +96,7 @@ impl State {
         id: PoolId,
         size_bytes: Option<u64>,
         direct_io: Option<bool>,
+        verify_reads: Option<bool>,
     ) -> Result<Pool, Refusal> {
         let mut pool = self.want_local_pool(id)?;
         if let Some(size) = size_bytes {
@@ -105,11 +107,14 @@ impl State {
                 ));
             }
             check_size(size)?;
-            // A growth that no node has achieved can be taken back.
-            let reached = self
+            // A growth that has failed on a node can be taken back. The nodes that have achieved it keep their larger files.
+            let sizes = self
                 .nodes()
-                .filter_map(|node| node.pool_status(id).size_bytes)
-                .max();
+                .filter_map(|node| node.pool_status(id).size_bytes);
+            let reached = match self.has_level_5() {
+                true => sizes.min(),
+                false => sizes.max(),
+            };
             if let Some(least) = reached
                 .min(pool.options.size_bytes)
                 .filter(|least| size < *least)
@@ -125,6 +130,7 @@ impl State {
             });
         }
         pool.options.direct_io = direct_io.unwrap_or(pool.options.direct_io);
+        pool.options.verify_reads = verify_reads.unwrap_or(pool.options.verify_reads);
         pool.meta.generation = pool.meta.generation.next();
         let message = format!("updated pool {}", pool.meta.name);
         self.updated(context, ObjectRef::Pool(id), message);

@@ -287,6 +287,18 @@ impl State {
         self.end_drains(context, &nodes);
     }
 
+    /// Gives a new volume the writer that keeps the digests of its source while a VM uses it (DIG-02). One with more replicas
+    /// gets that anyway.
+    pub(super) fn keep_digests(&mut self, context: &Context<'_>, id: VolumeId) {
+        let found = self
+            .volume(id)
+            .and_then(|volume| volume.replication.clone());
+        if let Some(mut found) = found.filter(|found| found.is_single() && self.has_level_5()) {
+            found.add_metadata();
+            self.put_replication(context, id, *found);
+        }
+    }
+
     /// Whether the writer has opened the primary, and its node is up.
     #[must_use]
     pub fn is_primary_working(&self, replication: &Replication) -> bool {

@@ -25,6 +25,13 @@ impl State {
     /// # Errors
     /// The refusal of [`ResourceCommand::GrowVolume`].
     pub fn check_growth(&self, volume: &Volume, size_bytes: u64) -> Result<(), Refusal> {
+        if volume.backup.is_some() {
+            return Err(Refusal::volume_state(
+                volume,
+                "presents a backup, which cannot grow",
+                "",
+            ));
+        }
         let is_rbd = self.pools.want(volume.pool)?.kind == PoolKind::Rbd;
         check_size(volume, is_rbd, size_bytes)?;
         if volume

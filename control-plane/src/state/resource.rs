@@ -64,6 +64,7 @@ impl State {
                 self.begin_growth(context, *id, *size_bytes)
             }
             ResourceCommand::CancelGrowth { id, began } => self.cancel_growth(context, *id, *began),
+            ResourceCommand::CreateBackupVolume(new) => self.create_backup_volume(context, new),
             ResourceCommand::EndGrowth(report) => self.end_growth(context, report),
             ResourceCommand::CreateVolume {
                 id,
@@ -79,10 +80,17 @@ impl State {
                     self.check_replica_count(*pool, *replicas)?;
                 }
                 let meta = new_meta(context, name);
-                let replication = node.filter(|_| *replicas > 0).map(|node| Replication {
+                let mut replication = node.filter(|_| *replicas > 0).map(|node| Replication {
                     origin: image.map(VolumeOrigin::Image),
                     ..Replication::new(node, *pool, *replicas, context.now)
                 });
+                // A single replica needs a writer to keep the digests of its image (DIG-02).
+                if let Some(found) = replication
+                    .as_mut()
+                    .filter(|found| found.is_single() && image.is_some() && self.has_level_5())
+                {
+                    found.add_metadata();
+                }
                 let volume = Volume {
                     id: *id,
                     meta,
@@ -97,6 +105,7 @@ impl State {
                     holder: None,
                     inherited_id: None,
                     restored_from: None,
+                    backup: None,
                 };
                 self.create_volume(context, volume)
             }

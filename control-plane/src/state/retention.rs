@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use godwit_proto::api::RetentionReason;
 use godwit_proto::cluster::{
-    EventKind, Object, ObjectRef, ReplicaId, Replication, RetainedCopy, RetentionChange,
-    RetentionPhase, Volume, VolumeContent, VolumeReplica,
+    CopyDamage, EventKind, Object, ObjectRef, ReplicaId, Replication, RetainedCopy,
+    RetentionChange, RetentionPhase, Volume, VolumeContent, VolumeDamage, VolumeReplica,
 };
 use godwit_proto::id::{NodeId, RetainedCopyId, VolumeId};
 
@@ -63,8 +63,9 @@ impl State {
             (RetentionChange::Expire, _) if has_expired(self, &copy, context.now) => {
                 self.put_retained(context, copy, RetentionPhase::Deleting);
             }
-            (RetentionChange::Restored, RetentionPhase::Restoring(_)) => {
+            (RetentionChange::Restored, RetentionPhase::Restoring(volume)) => {
                 self.forget_retained(context, &copy, "was restored");
+                self.keep_digests(context, volume);
             }
             (RetentionChange::Gone, RetentionPhase::Deleting) => {
                 self.forget_retained(context, &copy, "was deleted");
@@ -74,7 +75,29 @@ impl State {
                 &copy,
                 "was deleted to free space, or its file is missing",
             ),
-            (RetentionChange::Expire | RetentionChange::Restored, _) => {
+            (&RetentionChange::Damaged(CopyDamage { offset, bytes }), RetentionPhase::Kept) => {
+                if copy.damage.is_none() {
+                    let message = format!(
+                        "retained copy {} is damaged within {bytes} bytes, first at offset {offset}; check the disk",
+                        copy.meta.name
+                    );
+                    self.updated(context, ObjectRef::Volume(copy.volume), message);
+                    let damage = Some(VolumeDamage {
+                        bytes,
+                        offset,
+                        found: context.now,
+                    });
+                    self.put_retained(
+                        context,
+                        RetainedCopy { damage, ..copy },
+                        RetentionPhase::Kept,
+                    );
+                }
+            }
+            (
+                RetentionChange::Expire | RetentionChange::Restored | RetentionChange::Damaged(_),
+                _,
+            ) => {
                 return Err(Refusal::invalid("report", "does not fit the retained copy"));
             }
         }
@@ -248,6 +271,7 @@ impl State {
             holder: Some(ObjectRef::RetainedCopy(copy.id)),
             inherited_id: None,
             restored_from: None,
+            backup: None,
         };
         if volume.project() != copy.project() {
             return Err(Refusal::invalid(

@@ -4,8 +4,10 @@ use godwit_backup::{Id, S3Credentials};
 use godwit_proto::api::{
     BackupList, CreateBackupTarget, FileSearch, GuestAgent, JobProgress, VmDefinition,
 };
+use godwit_proto::api::{DataUsage, PoolUsage};
 use godwit_proto::cluster::TargetAccess;
 use godwit_proto::codes::CodedError;
+use godwit_proto::id::PoolId;
 use godwit_proto::id::{GuestId, JobId, NodeId, TargetId, VolumeId};
 
 use super::cluster::{BoxFuture, Stream};
@@ -63,6 +65,20 @@ pub trait Backups: Send + Sync + 'static {
         node: NodeId,
         guest: GuestId,
     ) -> BoxFuture<'_, Result<GuestAgent, CodedError>>;
+
+    /// Has `node` measure a local pool. `None` if it cannot.
+    fn pool_usage(&self, _node: NodeId, _pool: PoolId) -> BoxFuture<'_, Option<PoolUsage>> {
+        Box::pin(async { None })
+    }
+
+    /// Has `node` measure its copies of these volumes together. `None` if it cannot.
+    fn data_usage(
+        &self,
+        _node: NodeId,
+        _volumes: Vec<VolumeId>,
+    ) -> BoxFuture<'_, Option<DataUsage>> {
+        Box::pin(async { None })
+    }
 
     /// The content of a volume, which `node` can read.
     fn export_volume(

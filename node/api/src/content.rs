@@ -139,6 +139,7 @@ fn plan(
         holder: None,
         inherited_id: None,
         restored_from: None,
+        backup: None,
     };
     let checked = state.check_new_volume(&volume);
     checked.map_err(|refusal| refusal.to_coded_error())?;

@@ -270,6 +270,7 @@ fn disk_definition(state: &State, disk: &VolumeAttachment) -> DiskDefinition {
         erasing: _,
         content: _,
         holder: _,
+        backup: _,
     }) = state.volume(disk.volume)
     else {
         return found;
@@ -300,6 +301,7 @@ fn disk_definition(state: &State, disk: &VolumeAttachment) -> DiskDefinition {
         origin: _,
         generation: _,
         unconfirmed: _,
+        copy_bytes: _,
         rewind: _,
     }) = replication.as_deref()
     {

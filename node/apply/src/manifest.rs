@@ -107,6 +107,7 @@ pub(crate) struct PoolSpec {
     pub(crate) path: Option<String>,
     pub(crate) size_bytes: Option<u64>,
     pub(crate) direct_io: Option<bool>,
+    pub(crate) verify_reads: Option<bool>,
 }
 
 #[derive(Deserialize)]

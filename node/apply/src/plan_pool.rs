@@ -41,6 +41,7 @@ pub(crate) fn plan<'a>(
             ceph: None,
             size_bytes: spec.size_bytes,
             direct_io: spec.direct_io.unwrap_or(false),
+            verify_reads: spec.verify_reads.unwrap_or(false),
         };
         return Ok(Change::creation(
             object,
@@ -54,7 +55,7 @@ pub(crate) fn plan<'a>(
         .status
         .iter()
         .filter_map(|status| status.size_bytes)
-        .max();
+        .min();
     if existing.size_bytes.is_none() || spec.size_bytes < reached.min(existing.size_bytes) {
         change.keep("size_bytes", &spec.size_bytes, &existing.size_bytes)?;
     }
@@ -65,6 +66,7 @@ pub(crate) fn plan<'a>(
             &existing.size_bytes.unwrap_or(0),
         ),
         direct_io: change.compare("direct_io", spec.direct_io, &existing.direct_io),
+        verify_reads: change.compare("verify_reads", spec.verify_reads, &existing.verify_reads),
     };
     if request != SetPool::default() {
         change.steps.push(Step::SetPool(request));

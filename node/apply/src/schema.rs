@@ -139,6 +139,7 @@ pub(crate) const POOL: Record = Record {
         ("path", Text),
         ("size_bytes", Shape::Size),
         ("direct_io", Flag),
+        ("verify_reads", Flag),
     ],
     settings: None,
     ignored: &["nodes", "status"],
@@ -164,6 +165,7 @@ pub(crate) const VOLUME: Record = Record {
         "holder",
         "file_id",
         "restored_from",
+        "backup",
         "retained",
     ],
 };

@@ -61,8 +61,13 @@ pub(crate) struct Unreadable {
     pub(crate) packs: HashSet<Id>,
 }
 
+/// Whether a blob may be a file of sums, which the next backup reads. No chunk of a disk has such a size.
+const fn is_sums_size(bytes: u64) -> bool {
+    bytes % 8 == 1
+}
+
 impl Index {
-    /// Loads the index. Without `locates_data`, it only records which data blobs exist, in 16 bytes each.
+    /// Loads the index. Without `locates_data`, it only records which chunks exist, in 16 bytes each.
     pub(crate) fn load(repository: &Repository, locates_data: bool) -> Result<Self, Error> {
         let (mut attempt, mut excluded) = (1, HashSet::new());
         loop {
@@ -180,7 +185,12 @@ impl Index {
     fn add(&mut self, pack: Pack, locates_data: bool) {
         for blob in pack.blobs {
             match blob.kind {
-                Kind::Data if !locates_data => self.data.push(blob.id.prefix()),
+                Kind::Data if !locates_data => {
+                    self.data.push(blob.id.prefix());
+                    if is_sums_size(blob.plain_bytes()) {
+                        self.blobs.push((blob, self.packs.len() as u32));
+                    }
+                }
                 _ => self.blobs.push((blob, self.packs.len() as u32)),
             }
         }

@@ -22,7 +22,7 @@ impl<'a> RandomAccess<'a> {
     /// Opens the files with these names.
     ///
     /// # Errors
-    /// A file or one of its chunks is missing.
+    /// A file is missing.
     pub fn new(reader: &'a Reader, names: &[&str]) -> Result<Self, Error> {
         let mut files = Vec::new();
         for name in names {
@@ -63,10 +63,18 @@ impl<'a> RandomAccess<'a> {
                     self.cache.pop_back();
                 }
                 let chunk = Mutex::new(Vec::new());
-                self.reader.read_chunks(vec![id], &|_, plain: &[u8]| {
+                let read = self.reader.read_chunks(vec![id], &|_, plain: &[u8]| {
                     *locked(&chunk) = plain.to_vec();
                     Ok(())
-                })?;
+                });
+                if let Err(error) = read {
+                    // The ID of a chunk of zeros tells its content.
+                    let end = offsets.get(index + 1).copied().unwrap_or(file.size_bytes);
+                    *locked(&chunk) = vec![0; (end - offsets[index]) as usize];
+                    if Id::of(&locked(&chunk)) != id {
+                        return Err(error);
+                    }
+                }
                 std::mem::take(&mut *locked(&chunk))
             }
         };

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::io;
+use std::ops::Range;
 use std::sync::Mutex;
 
 use crate::index::Index;
@@ -10,7 +11,7 @@ use crate::lock::Lock;
 use crate::pack::Kind;
 use crate::parallel::locked;
 use crate::store::Folder;
-use crate::{Error, Id, Repository, Snapshot, StoredFile};
+use crate::{Error, Id, Repository, Snapshot, StoredFile, chunk_bytes};
 
 /// The size limit of [`Reader::read_file`].
 const MAX_SMALL_FILE_BYTES: u64 = 1 << 20;
@@ -39,7 +40,18 @@ impl Reader {
     /// # Errors
     /// It is missing or damaged, or the target fails.
     pub fn open(repository: &Repository, backup: Id) -> Result<Self, Error> {
-        let lock = repository.try_lock(false).ok();
+        Self::open_with(repository, backup, repository.try_lock(false).ok())
+    }
+
+    /// As [`Reader::open`], for a reader that must not keep prunes waiting.
+    ///
+    /// # Errors
+    /// It is missing or damaged, or the target fails.
+    pub fn open_unlocked(repository: &Repository, backup: Id) -> Result<Self, Error> {
+        Self::open_with(repository, backup, None)
+    }
+
+    fn open_with(repository: &Repository, backup: Id, lock: Option<Lock>) -> Result<Self, Error> {
         let snapshot = repository.snapshot(backup)?;
         let index = Index::load(repository, true)?;
         let mut this = Self {
@@ -64,7 +76,9 @@ impl Reader {
             .collect()
     }
 
-    fn lost(&self) -> Error {
+    /// The error for a part of this backup that is missing or damaged.
+    #[must_use]
+    pub fn lost(&self) -> Error {
         Error::Lost(vec![self.snapshot.label()])
     }
 
@@ -99,13 +113,17 @@ impl Reader {
         mut wanted: Vec<Id>,
         found: &(impl Fn(Id, &[u8]) -> Result<(), Error> + Sync),
     ) -> Result<(), Error> {
+        self.read_wanted(&mut wanted, found)
+    }
+
+    /// After [`Error::Lost`], `wanted` has the chunks that are lost.
+    fn read_wanted(
+        &self,
+        wanted: &mut Vec<Id>,
+        found: &(impl Fn(Id, &[u8]) -> Result<(), Error> + Sync),
+    ) -> Result<(), Error> {
         self.retry(|index| {
-            let unreadable = index.read_all(
-                &self.repository,
-                Kind::Data,
-                std::mem::take(&mut wanted),
-                found,
-            )?;
+            let unreadable = index.read_all(&self.repository, Kind::Data, wanted.clone(), found)?;
             if self.lock.is_some() && !unreadable.packs.is_empty() {
                 locked(&self.bad_files)
                     .extend(unreadable.packs.iter().map(|id| Folder::Data.path(*id)));
@@ -115,7 +133,7 @@ impl Reader {
                     .repository
                     .quarantine(listed.filter(|pack| unreadable.packs.contains(&pack.id)));
             }
-            wanted.extend(unreadable.blobs);
+            *wanted = unreadable.blobs.into_iter().collect();
             if wanted.is_empty() {
                 Ok(())
             } else {
@@ -158,6 +176,19 @@ impl Reader {
 
     /// Where each chunk of a file begins.
     pub(crate) fn offsets(&self, file: &StoredFile) -> Result<Vec<u64>, Error> {
+        // Godwit's chunks have one size, so a chunk that is missing does not hide where the later ones are.
+        let (step, index) = (chunk_bytes(file.size_bytes), locked(&self.index));
+        let starts = (0..file.size_bytes).step_by(step as usize);
+        let has_size = |(id, start): (&Id, u64)| {
+            let found = index.find(Kind::Data, *id).first();
+            found.is_none_or(|(blob, _)| blob.plain_bytes() == step.min(file.size_bytes - start))
+        };
+        if file.size_bytes.div_ceil(step) == file.chunks.len() as u64
+            && file.chunks.iter().zip(starts.clone()).all(has_size)
+        {
+            return Ok(starts.collect());
+        }
+        drop(index);
         self.retry(|index| {
             let (mut offsets, mut end) = (Vec::new(), 0);
             for id in &file.chunks {
@@ -187,11 +218,28 @@ impl Reader {
         write: &(dyn Fn(u64, &[u8]) -> io::Result<()> + Sync),
         advance: &(dyn Fn(u64) + Sync),
     ) -> Result<(), Error> {
-        let mut offsets = HashMap::<Id, Vec<u64>>::new();
-        for (id, offset) in file.chunks.iter().zip(self.offsets(file)?) {
-            offsets.entry(*id).or_default().push(offset);
+        match self.restore_intact(file, write, advance)?.is_empty() {
+            true => Ok(()),
+            false => Err(self.lost()),
         }
-        self.read_chunks(offsets.keys().copied().collect(), &|id, plain: &[u8]| {
+    }
+
+    /// As [`Reader::restore`], but continues past damage. Returns the ranges that are lost, in ascending order.
+    ///
+    /// # Errors
+    /// `write` or the target fails.
+    pub fn restore_intact(
+        &self,
+        file: &StoredFile,
+        write: &(dyn Fn(u64, &[u8]) -> io::Result<()> + Sync),
+        advance: &(dyn Fn(u64) + Sync),
+    ) -> Result<Vec<Range<u64>>, Error> {
+        let (starts, mut offsets) = (self.offsets(file)?, HashMap::<Id, Vec<u64>>::new());
+        for (id, offset) in file.chunks.iter().zip(&starts) {
+            offsets.entry(*id).or_default().push(*offset);
+        }
+        let mut wanted = offsets.keys().copied().collect();
+        let read = self.read_wanted(&mut wanted, &|id, plain: &[u8]| {
             let has_data = plain.iter().any(|byte| *byte != 0);
             for offset in &offsets[&id] {
                 if has_data {
@@ -200,6 +248,28 @@ impl Reader {
                 advance(plain.len() as u64);
             }
             Ok(())
-        })
+        });
+        match read {
+            Err(Error::Lost(_)) => {}
+            read => return read.map(|()| Vec::new()),
+        }
+        // The ID of a chunk of zeros tells its content.
+        let step = chunk_bytes(file.size_bytes);
+        let zeros = [step, file.size_bytes % step].map(|bytes| Id::of(&vec![0; bytes as usize]));
+        let wanted = HashSet::<Id>::from_iter(wanted.into_iter().filter(|id| !zeros.contains(id)));
+        let mut lost = Vec::<Range<u64>>::new();
+        for (index, _) in file
+            .chunks
+            .iter()
+            .enumerate()
+            .filter(|(_, id)| wanted.contains(id))
+        {
+            let range = starts[index]..starts.get(index + 1).copied().unwrap_or(file.size_bytes);
+            match lost.last_mut() {
+                Some(last) if last.end == range.start => last.end = range.end,
+                _ => lost.push(range),
+            }
+        }
+        Ok(lost)
     }
 }

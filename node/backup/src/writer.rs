@@ -117,6 +117,8 @@ pub struct Committed {
     pub warning: Option<String>,
 }
 
+const SUMS_VERSION: u8 = 1;
+
 /// A backup in progress. It holds a shared lock.
 pub struct Writer {
     repository: Repository,
@@ -250,9 +252,10 @@ impl Writer {
             buffer.resize(length as usize, 0);
             let mut is_hole = range.end <= cursor.zeros_until;
             if !is_hole {
-                match cursor
-                    .source
-                    .read(range.start, buffer)
+                let read = cursor.source.read(range.start, buffer);
+                // The error of another thread's read would hide this one.
+                match read
+                    .inspect_err(|_| cursor.next = count)
                     .map_err(Error::Disk)?
                 {
                     Chunk::Data => _ = read_bytes.fetch_add(length, Ordering::Relaxed),
@@ -300,6 +303,48 @@ impl Writer {
             size_bytes: content.len() as u64,
             chunks: vec![id],
         })
+    }
+
+    /// Ends the pack that is being filled, so that its loss does not take the next file with it.
+    ///
+    /// # Errors
+    /// The target fails.
+    pub fn end_pack(&self) -> Result<(), Error> {
+        self.packer.write_open(Kind::Data)
+    }
+
+    /// Stores a number for each chunk of a disk, after a byte with the format's version.
+    ///
+    /// # Errors
+    /// The target fails.
+    pub fn write_sums(&self, name: &str, sums: &[u64]) -> Result<StoredFile, Error> {
+        let numbers = sums.iter().flat_map(|sum| sum.to_le_bytes());
+        self.write_file(
+            name,
+            &Vec::from_iter([SUMS_VERSION].into_iter().chain(numbers)),
+        )
+    }
+
+    /// What [`Writer::write_sums`] has stored for the parent. `None` if it is damaged.
+    ///
+    /// # Errors
+    /// The target fails.
+    pub fn read_sums(&self, file: &StoredFile) -> Result<Option<Vec<u64>>, Error> {
+        let [id] = file.chunks[..] else {
+            return Ok(None);
+        };
+        let content = crate::error::if_intact(self.index.read(&self.repository, Kind::Data, id))?;
+        let numbers = content
+            .as_deref()
+            .and_then(|all| all.strip_prefix(&[SUMS_VERSION]));
+        Ok(numbers.map(|bytes| {
+            bytes
+                .as_chunks()
+                .0
+                .iter()
+                .map(|sum| u64::from_le_bytes(*sum))
+                .collect()
+        }))
     }
 
     /// The bytes that were added to the repository so far.

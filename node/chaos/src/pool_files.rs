@@ -69,6 +69,7 @@ pub(crate) fn perform(
                     &SetPool {
                         size_bytes,
                         direct_io: None,
+                        verify_reads: None,
                     },
                 )
                 .wait()?;

@@ -2,9 +2,9 @@
 
 use godwit_proto::api::{
     BackupId, BackupList, BackupTarget, BootBackup, CloneGuest, ClusterDump, CreateBackup,
-    CreateSnapshot, CreateTemplate, Guest, GuestAgent, Job, RepairBackups, RestoreBackup,
-    RestoreRetainedCopy, RetainedCopy, Rollback, SetGuestAgent, SetTargetCredentials, Snapshot,
-    VerifyBackups, Volume, Written,
+    CreateBackupVolume, CreateSnapshot, CreateTemplate, DataUsageList, Guest, GuestAgent, Job,
+    RepairBackups, RestoreBackup, RestoreRetainedCopy, RetainedCopy, Rollback, SetGuestAgent,
+    SetTargetCredentials, Snapshot, VerifyBackups, Volume, Written,
 };
 use hyper::Method;
 
@@ -88,6 +88,20 @@ impl Client {
     /// Creates a VM from a backup.
     pub fn restore_backup(&self, target: &str, request: &RestoreBackup) -> Call<Written<Job>> {
         self.post::<BackupTarget, _>(target, "restore", request)
+    }
+
+    /// Creates a read-only volume that presents a disk of a backup.
+    pub fn create_backup_volume(
+        &self,
+        target: &str,
+        request: &CreateBackupVolume,
+    ) -> Call<Written<Volume>> {
+        self.post::<BackupTarget, _>(target, "volumes", request)
+    }
+
+    /// Measures what deleting a snapshot would free.
+    pub fn snapshot_usage(&self, snapshot: &str) -> Call<DataUsageList> {
+        self.action::<Snapshot, _>(Method::GET, snapshot, "usage")
     }
 
     /// Reads the data of backups back.

@@ -42,7 +42,8 @@ impl Client {
             .param("path", Some(&query.path))
             .param("disk", query.disk.as_ref())
             .param("partition", query.partition)
-            .flag("content", query.content);
+            .flag("content", query.content)
+            .flag("lost", query.lost);
         Ok(Export {
             stream: self.upgrade(&call).await?,
             buffer: Vec::new(),

@@ -203,6 +203,16 @@ impl Client {
         self.action::<Volume, _>(Method::POST, volume, "scrub")
     }
 
+    /// Measures a local volume, and the share of its data that has digests.
+    pub fn volume_usage(&self, volume: &str) -> Call<godwit_proto::api::DataUsageList> {
+        self.action::<Volume, _>(Method::GET, volume, "usage")
+    }
+
+    /// Divides the space of a local pool on each node.
+    pub fn pool_usage(&self, pool: &str) -> Call<godwit_proto::api::PoolUsageList> {
+        self.action::<godwit_proto::api::Pool, _>(Method::GET, pool, "usage")
+    }
+
     /// Stops reporting the damage that scrubs have found.
     pub fn clear_volume_damage(&self, volume: &str) -> Call<Written<Volume>> {
         self.action::<Volume, _>(Method::POST, volume, "clear-damage")

@@ -270,6 +270,9 @@ async fn serve(
         images: node.images.clone(),
         dir: data.replica_servers(),
         equal: node.jobs.equal_replicas.clone(),
+        recordings: Arc::new(tokio::sync::Semaphore::new(
+            storage::replicas::CONCURRENT_RECORDINGS,
+        )),
         replaces_servers: has_restarted,
     });
     tasks.spawn(replicas.clone().run(agent.volumes.subscribe()));
@@ -308,6 +311,11 @@ async fn serve(
     tasks.spawn(growth::run(me, node.log.clone(), storage.clone()));
     tasks.spawn(retention::run(me, node.log.clone(), storage.clone()));
     tasks.spawn(volume_gc::run(me, node.log.clone(), storage));
+    tasks.spawn(storage::scrub::run(
+        node.log.clone(),
+        node.jobs.storage.clone(),
+        node.images.clone(),
+    ));
     tasks.spawn(node.images.clone().run_gc());
     tasks.spawn(node.images.clone().run_replication());
     let cluster = credentials.cluster();

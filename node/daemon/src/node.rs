@@ -213,6 +213,7 @@ impl Node {
             log: log.clone(),
             storage: storage.clone(),
             changes: opened.guests.change_records(),
+            jobs: Default::default(),
         });
         let disk_leases = DiskLeases::new(id, replica.clone(), peers.clone(), storage.clone());
         let history = Arc::new(LoadHistory::default());
@@ -260,6 +261,7 @@ impl Node {
             equal_replicas: Default::default(),
             requests: Arc::new(tokio::sync::Semaphore::new(Jobs::MAX_REQUESTS)),
         });
+        volumes.jobs.get_or_init(|| Arc::downgrade(&jobs));
         let rbd = Arc::new(RbdPools {
             me: id,
             log: log.clone(),

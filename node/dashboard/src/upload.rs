@@ -16,11 +16,8 @@ use axum::response::Response;
 use futures_util::{SinkExt, StreamExt};
 use godwit_api::{ApiError, Connection};
 use godwit_client::{Client, NewImage};
-use godwit_image::inspect::ImageFormat;
-use godwit_image::{
-    ImageError, Limits, Source, inspect, inspect_system, scratch_dir, to_raw_without_qemu,
-    write_sparse,
-};
+use godwit_image::jailed::{self, MAX_DISK_BYTES, Rejection};
+use godwit_image::{inspect_system, scratch_dir, write_sparse};
 use godwit_proto::api::{Provisioning, Startup};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use serde_json::{Value, json};
@@ -33,7 +30,6 @@ use crate::auth::Authenticated;
 use crate::export::{PROGRESS_INTERVAL, check_reserve};
 use crate::websocket::{WebSocket, fail, send, upgrade};
 
-const MAX_DISK_BYTES: u64 = 16 << 40;
 /// A browser that has lost its network closes nothing.
 const MAX_SILENCE: Duration = Duration::from_mins(2);
 /// How long a received file waits for other imports on the node.
@@ -204,20 +200,14 @@ struct RawDisk {
 }
 
 fn convert(mut file: File, progress: &Progress) -> Result<RawDisk, CodedError> {
-    let source = Source::from_file(file.try_clone().map_err(unwritable)?)?;
-    let info = inspect(&source).map_err(unusable)?;
-    let is_raw =
-        matches!(info.format, ImageFormat::Raw | ImageFormat::Iso) && info.packed.is_empty();
-    let size_bytes = if let Some(size) = info.virtual_size.filter(|_| is_raw) {
+    let info = jailed::inspect(&file, &scratch_dir()).map_err(unusable)?;
+    let size_bytes = if let Some(size) = info.size_bytes.filter(|_| info.is_raw) {
         size
     } else {
-        file = tempfile::tempfile_in(scratch_dir()).map_err(unwritable)?;
-        let limits = Limits {
-            disk_bytes: MAX_DISK_BYTES,
-            scratch: scratch_dir(),
-        };
+        let raw = tempfile::tempfile_in(scratch_dir()).map_err(unwritable)?;
+        let image = std::mem::replace(&mut file, raw);
         let mut room = Ok(());
-        let size = to_raw_without_qemu(&source, &file, &limits, &mut |done, total| {
+        let size = jailed::convert(&image, &file, &scratch_dir(), &mut |done, total| {
             room = check_reserve(&file);
             match room.is_ok() && progress.send(line("converting", done, total)).is_ok() {
                 true => ControlFlow::Continue(()),
@@ -227,7 +217,7 @@ fn convert(mut file: File, progress: &Progress) -> Result<RawDisk, CodedError> {
         room.map_err(unwritable)?;
         size.map_err(unusable)?
     };
-    let (startup, provisioning) = match info.cd_startup() {
+    let (startup, provisioning) = match info.cd_startup {
         None => inspect_system(&file),
         cd => (cd, Provisioning::default()),
     };
@@ -256,15 +246,15 @@ fn interrupted() -> CodedError {
         .with_fix("upload the file again")
 }
 
-fn unusable(error: ImageError) -> CodedError {
+fn unusable(error: Rejection) -> CodedError {
     match error {
         // An upload has no directory in which to put that file.
-        ImageError::Outside { .. } => CodedError::new(
+        Rejection::BackingFile => CodedError::new(
             ErrorCode::RequestInvalid,
             "an image with a backing file cannot be uploaded",
         )
         .with_fix("merge the files with `qemu-img convert`, or use `godwit image import --follow-backing`"),
-        other => other.into(),
+        Rejection::Other(failure) => failure.into(),
     }
 }
 

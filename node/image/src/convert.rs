@@ -70,6 +70,7 @@ pub fn to_raw(
             target,
             limits,
             may_use_qemu: true,
+            scratch: &[],
         },
         source,
         progress,
@@ -86,11 +87,23 @@ pub fn to_raw_without_qemu(
     limits: &Limits,
     progress: Progress<'_>,
 ) -> Result<u64, ImageError> {
+    to_raw_in_jail(source, target, limits, &[], progress)
+}
+
+/// As [`to_raw_without_qemu`], for a process that cannot create files. `scratch` has one for each level of unpacking.
+pub(crate) fn to_raw_in_jail(
+    source: &Source,
+    target: &File,
+    limits: &Limits,
+    scratch: &[File],
+    progress: Progress<'_>,
+) -> Result<u64, ImageError> {
     run(
         &Work {
             target,
             limits,
             may_use_qemu: false,
+            scratch,
         },
         source,
         progress,
@@ -116,6 +129,7 @@ struct Work<'a> {
     target: &'a File,
     limits: &'a Limits,
     may_use_qemu: bool,
+    scratch: &'a [File],
 }
 
 impl Work<'_> {
@@ -148,7 +162,10 @@ impl Work<'_> {
                         command: source.command(),
                     });
                 }
-                let scratch = tempfile::tempfile_in(&self.limits.scratch);
+                let scratch = match self.scratch.get(packings - 1) {
+                    Some(file) => file.try_clone(),
+                    None => tempfile::tempfile_in(&self.limits.scratch),
+                };
                 let scratch = scratch.map_err(ImageError::Write)?;
                 has_room(&scratch, source.length())?;
                 unpacked.write(&head, &scratch, limit, progress)?;

@@ -24,6 +24,7 @@ pub mod disk_format;
 mod el_torito;
 mod error;
 pub mod inspect;
+pub mod jailed;
 pub mod layout;
 mod partitions;
 mod pool_file;

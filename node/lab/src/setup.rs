@@ -37,6 +37,7 @@ pub fn file_pool(name: &str, size_bytes: u64) -> CreatePoolWithOptions {
         ceph: None,
         size_bytes: Some(size_bytes),
         direct_io: false,
+        verify_reads: false,
     }
 }
 

@@ -64,6 +64,20 @@ pub struct Order {
     /// Whether the log accepts the drop of a primary (REP-33).
     #[serde(default)]
     pub may_detach: bool,
+    /// How to treat digests. `None` below feature level 5.
+    #[serde(default)]
+    pub digests: Option<DigestOrder>,
+}
+
+/// A part of [`Order`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DigestOrder {
+    /// How long a region must be idle before it gets a digest. `None` leaves that to scrubs.
+    pub idle_time: Option<Duration>,
+    /// Whether the writer may read for that now.
+    pub has_turn: bool,
+    /// Whether the guest's reads are checked (DIG-08).
+    pub verifies_reads: bool,
 }
 
 /// A primary that has not finished a call for a while.
@@ -96,6 +110,8 @@ pub struct Status {
     pub needs_files: Option<ReplicaId>,
     /// Whether the writer has repaired a read since the last status (REP-24).
     pub needs_scrub: bool,
+    /// Whether the writer has digests to record, and needs a [turn](DigestOrder::has_turn). `None` without an open writer.
+    pub wants_to_record: Option<bool>,
     /// Whether more reports will follow soon.
     pub is_busy: bool,
     /// Whether it has no work, and tells its [subscribers](crate::idle::subscribe) when that changes.

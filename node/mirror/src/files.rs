@@ -5,7 +5,6 @@ mod undo;
 
 use std::fs::{File, TryLockError};
 use std::io::{self, IoSliceMut};
-use std::num::NonZeroU64;
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -160,13 +159,7 @@ impl Files {
 impl LockedFiles {
     /// Frees the cache of a synced range, so that a copy does not displace the data of running VMs.
     pub(crate) fn evict(&self, range: &Range<u64>) {
-        // This is only a hint.
-        let _ = fadvise(
-            self.data(),
-            range.start,
-            NonZeroU64::new(range.end - range.start),
-            Advice::DontNeed,
-        );
+        write_out::evict(self.data(), range);
     }
 
     pub(crate) fn has_failed(&self) -> bool {
@@ -374,8 +367,7 @@ impl Medium for LockedFiles {
     }
 
     fn modified(&self) -> io::Result<u64> {
-        let file = self.data().metadata()?;
-        Ok((file.mtime() << 30 | file.mtime_nsec()).cast_unsigned())
+        Ok(godwit_digests::stored::modified(&self.data().metadata()?))
     }
 
     fn expire(&self) {

@@ -88,6 +88,7 @@ pub(crate) fn server() -> (ReplicaProcess, File, Order) {
         files: Some(2),
         problems: Vec::new(),
         may_detach: false,
+        digests: None,
     };
     let process = ReplicaProcess::start(2, UdpSocket::bind("127.0.0.1:0").unwrap()).unwrap();
     let (files, data) = files(2);

@@ -44,9 +44,16 @@ impl Client {
             device.into(),
             log.into(),
         )?;
-        let descriptors = fs::canonicalize("/proc/self/fd").map_err(failed)?;
-        symlink(descriptors.join(mount.as_raw_fd().to_string()), path).map_err(failed)?;
-        Ok(Attachment {
+        Attachment::link(mount, path).map_err(failed)
+    }
+}
+
+impl Attachment {
+    /// Makes the file of a [`mount`] available at `path`.
+    pub fn link(mount: OwnedFd, path: &Path) -> io::Result<Self> {
+        let descriptors = fs::canonicalize("/proc/self/fd")?;
+        symlink(descriptors.join(mount.as_raw_fd().to_string()), path)?;
+        Ok(Self {
             path: path.into(),
             _mount: mount,
         })
@@ -114,8 +121,8 @@ fn logs(dir: &Path) -> impl Iterator<Item = PathBuf> {
         .filter(|path| path.extension().is_some_and(|found| found == LOG_EXTENSION))
 }
 
-/// Returns the FUSE device and the mount.
-pub(crate) fn mount() -> Result<(File, OwnedFd), CodedError> {
+/// Creates a mount whose root is a file. Returns the FUSE device and the mount.
+pub fn mount() -> Result<(File, OwnedFd), CodedError> {
     let create = || -> io::Result<_> {
         let device = File::options().read(true).write(true).open("/dev/fuse")?;
         let context = fsopen("fuse", FsOpenFlags::FSOPEN_CLOEXEC)?;
@@ -141,7 +148,7 @@ pub(crate) fn mount() -> Result<(File, OwnedFd), CodedError> {
     };
     create().map_err(|error| {
         disk_error(format!(
-            "cannot create a FUSE mount, which RBD pools need: {error}"
+            "cannot create a FUSE mount, which RBD pools and attached backups need: {error}"
         ))
         .with_fix("run the node as root, and load the kernel module with `modprobe fuse`")
     })

@@ -15,7 +15,7 @@ mod protocol;
 
 use godwit_proto::codes::{CodedError, ErrorCode};
 
-pub use self::attachment::{Attachment, HelperWatch, force_detach, has_attachments};
+pub use self::attachment::{Attachment, HelperWatch, force_detach, has_attachments, mount};
 pub use self::client::Client;
 pub use self::config::{Conf, Key, Keyring};
 pub use self::protocol::{AttachOptions, Connection, PoolStatus};

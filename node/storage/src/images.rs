@@ -8,6 +8,7 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
+use godwit_digests::{BLOCK_BYTES, Table};
 use godwit_image::write_sparse;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::ImageId;
@@ -40,6 +41,8 @@ pub struct ImageWriter {
     size: u64,
     at: u64,
     digest: Context,
+    /// Empty after a part that does not begin at a block. The first check of the image then computes them.
+    digests: Table,
     reclaim: Option<Box<dyn Fn(u64, u64) + Send>>,
     /// After a reclaim that has not helped, the next waits until fewer bytes than this are free, because it may be slow.
     reclaim_below_bytes: u64,
@@ -133,6 +136,7 @@ impl Storage {
             size,
             at: 0,
             digest: Context::new(&SHA256),
+            digests: Table::of_zeros(size.min(godwit_proto::replica_file::MAX_VOLUME_BYTES)),
             reclaim: None,
             reclaim_below_bytes: u64::MAX,
         })
@@ -156,6 +160,7 @@ impl Storage {
                 is_shared: false,
                 is_blank: false,
                 size_bytes: 0,
+                digests: None,
             },
         ))
     }
@@ -180,7 +185,11 @@ impl Storage {
     /// # Errors
     /// The file cannot be deleted.
     pub fn delete_image(&self, image: ImageId) -> io::Result<()> {
-        ignore_missing(fs::remove_file(self.image_path(image)))
+        let path = self.image_path(image);
+        let digests = format!("{image}{}", godwit_digests::stored::SUFFIX);
+        ignore_missing(fs::remove_file(path.with_file_name(digests)))?;
+        self.set_damaged(&path, None);
+        ignore_missing(fs::remove_file(path))
     }
 
     /// Deletes the image store of a node that has left its cluster.
@@ -191,7 +200,7 @@ impl Storage {
         ignore_missing(fs::remove_dir_all(&layout.images))
     }
 
-    fn image_path(&self, image: ImageId) -> PathBuf {
+    pub(crate) fn image_path(&self, image: ImageId) -> PathBuf {
         self.layout.images.join(image.to_string())
     }
 }
@@ -293,6 +302,12 @@ impl ImageWriter {
         let at = self.at;
         self.advance(bytes.len() as u64)?;
         self.digest.update(bytes);
+        match at.is_multiple_of(BLOCK_BYTES)
+            && (self.at.is_multiple_of(BLOCK_BYTES) || self.at == self.size)
+        {
+            true => self.digests.add(at, bytes),
+            false => self.digests.0.clear(),
+        }
         self.reclaim_for(bytes.len() as u64);
         Ok(write_sparse(self.image.file.as_file(), bytes, at)?)
     }
@@ -358,7 +373,13 @@ impl ImageWriter {
                 wanted: hex(wanted),
             }));
         }
+        let (path, file) = (self.image.path.clone(), self.image.file().try_clone());
         self.image.complete()?;
+        if let (Some(store), Some(name), Ok(file)) = (path.parent(), path.file_name(), file)
+            && let Ok(store) = Directory::open(store)
+        {
+            crate::digests::write(&store, &name.to_string_lossy(), &file, &self.digests);
+        }
         Ok(digest)
     }
 }
@@ -388,7 +409,11 @@ fn delete_partial_files(path: &Path) -> io::Result<()> {
     for entry in fs::read_dir(path)? {
         let entry = entry?;
         if entry.file_name().to_string_lossy().starts_with(PARTIAL) {
-            fs::remove_file(entry.path())?;
+            // A conversion has a directory for its jail.
+            match entry.file_type()?.is_dir() {
+                true => fs::remove_dir_all(entry.path())?,
+                false => fs::remove_file(entry.path())?,
+            }
         }
     }
     Ok(())

@@ -18,17 +18,21 @@
 
 mod allowed_paths;
 mod backup_secrets;
+mod digests;
 mod directory;
 mod downloads;
 mod file_pools;
+mod image_check;
 mod images;
 pub mod live_clone;
 mod metadata_reserve;
 mod pool_probe;
 mod pool_space;
+mod pool_usage;
 mod pools;
 mod probe_process;
 mod rbd;
+mod scrub;
 #[cfg(test)]
 mod test_node;
 mod volumes;
@@ -45,8 +49,10 @@ use self::allowed_paths::AllowedPaths;
 pub use self::downloads::DownloadFile;
 pub use self::file_pools::PoolFile;
 pub use self::images::{ImageReader, ImageWriter, PartialImage};
+pub use self::metadata_reserve::EmergencySpace;
 pub use self::pool_space::{AvailablePool, reserve_bytes};
-pub use self::volumes::{InitialContent, JobAccess, LocalCopy, SeededFile, VolumeFile};
+pub use self::scrub::{ScrubItem, Stored};
+pub use self::volumes::{DigestUse, InitialContent, JobAccess, LocalCopy, SeededFile, VolumeFile};
 pub use pool_probe::PoolDevice;
 pub use probe_process::ProbeProcess;
 
@@ -63,6 +69,9 @@ pub struct Storage {
     clones: volumes::Clones,
     extensions: volumes::Extensions,
     reclaims: volumes::Reclaims,
+    image_checks: image_check::ImageChecks,
+    /// What the last scrub of this node has found, and no volume reports.
+    damaged_files: Mutex<std::collections::BTreeMap<PathBuf, String>>,
 }
 
 /// The locations in a node's data directory. All paths are absolute, and `data_dir` contains no symlinks.
@@ -108,6 +117,8 @@ impl Storage {
             clones: volumes::Clones::default(),
             extensions: volumes::Extensions::default(),
             reclaims: volumes::Reclaims::default(),
+            image_checks: image_check::ImageChecks::default(),
+            damaged_files: Mutex::default(),
         })
     }
 

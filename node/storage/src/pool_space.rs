@@ -8,8 +8,11 @@ use godwit_proto::api::{HostSpace, PoolRoom, PoolSpace};
 use godwit_proto::cluster::{Pool, RetainedCopy};
 use godwit_proto::id::{PoolId, VolumeId};
 
+use godwit_system::extents::exclusive_bytes;
+
 use crate::Storage;
 use crate::directory::Directory;
+use crate::volumes::{image_of_base, volume_of_saved_blocks};
 
 /// Migrations leave a twentieth of a file system to the VMs that run there, up to this many bytes.
 const MAX_RESERVE_BYTES: u64 = 1 << 30;
@@ -52,8 +55,13 @@ impl Storage {
 
     /// Measures the free space of the `local` pools that are available, and the volumes in them.
     ///
-    /// The `expendable` copies count as free, because they are deleted as the pool fills up (RET-04).
-    pub fn measure_pools(&self, local: &[Pool], expendable: &[RetainedCopy]) -> HostSpace {
+    /// The `expendable` copies, copies of images and saved blocks count as free, because they are deleted as the pool fills up (RET-04).
+    pub fn measure_pools(
+        &self,
+        local: &[Pool],
+        expendable: &[RetainedCopy],
+        saved_blocks_yield: &dyn Fn(VolumeId) -> bool,
+    ) -> HostSpace {
         let store = fs::metadata(self.data_dir()).map(|found| found.dev()).ok();
         let mut space = HostSpace::default();
         let mut reclaimable = BTreeMap::<u64, u64>::new();
@@ -65,6 +73,7 @@ impl Storage {
             let retained: u64 = copies
                 .filter_map(|copy| self.retained_bytes(&directory, copy))
                 .sum();
+            let retained = retained + kept_bytes(&directory, saved_blocks_yield);
             // Free space comes first: data that arrives in between must not count as both used and still to come.
             if let Ok(Some(free)) = free_space(&directory, store) {
                 *reclaimable.entry(free.file_system).or_default() += retained;
@@ -100,6 +109,13 @@ impl Storage {
         Some(space.free_bytes.saturating_sub(space.reserve_bytes))
     }
 
+    /// Whether only the reserve of a pool is left.
+    #[must_use]
+    pub fn is_in_reserve(&self, pool: &Pool) -> bool {
+        self.open_pool(pool)
+            .is_some_and(|found| self.spare_bytes(&found) == Some(0))
+    }
+
     /// The device number of a pool's file system.
     pub fn file_system_of(&self, pool: &Pool) -> Option<u64> {
         let directory = pool.rbd.is_none().then(|| self.open_pool(pool))??;
@@ -128,14 +144,31 @@ fn free_space(pool: &Directory, store: Option<u64>) -> io::Result<Option<PoolSpa
     }))
 }
 
+/// What deleting the copies of images and the expendable saved blocks would free.
+fn kept_bytes(pool: &Directory, saved_blocks_yield: &dyn Fn(VolumeId) -> bool) -> u64 {
+    let is_expendable = |name: &String| match volume_of_saved_blocks(name) {
+        Some(volume) => saved_blocks_yield(volume),
+        None => image_of_base(name).is_some(),
+    };
+    let names = pool
+        .names()
+        .unwrap_or_default()
+        .into_iter()
+        .filter(is_expendable);
+    names
+        .filter_map(|name| exclusive_bytes(&pool.open_existing(&name).ok()?).ok())
+        .sum()
+}
+
 /// The bytes allocated to each volume. The names of all its copies begin with its id, and the one in use is the one that
 /// was written last.
 fn allocated(pool: &Directory) -> io::Result<Vec<(String, u64)>> {
     let mut newest = BTreeMap::new();
     for name in pool.names()? {
         if name.ends_with(godwit_proto::replica_file::SUFFIX)
+            || name.ends_with(godwit_digests::stored::SUFFIX)
             || name.contains(".retained.")
-            || crate::volumes::volume_of_saved_blocks(&name).is_some()
+            || volume_of_saved_blocks(&name).is_some()
         {
             continue;
         }

@@ -81,6 +81,7 @@ pub(crate) fn replicated_volume(id: VolumeId, size_bytes: u64) -> Volume {
         holder: None,
         inherited_id: None,
         restored_from: None,
+        backup: None,
     }
 }
 

@@ -15,6 +15,8 @@ const FS_IOC_FIEMAP: Opcode = opcode::read_write::<[u64; 4]>(b'f', 11);
 const FS_IOC_FSGETXATTR: Opcode = opcode::read::<Attributes>(b'X', 31);
 const FS_IOC_FSSETXATTR: Opcode = opcode::write::<Attributes>(b'X', 32);
 const FIEMAP_EXTENT_SHARED: u32 = 0x2000;
+/// `FIEMAP_EXTENT_LAST` and `FIEMAP_EXTENT_MERGED`. With any other flag, an address does not determine the content.
+const FIEMAP_HARMLESS: u32 = 0x1 | 0x1000;
 const FS_XFLAG_COWEXTSIZE: u32 = 0x1_0000;
 const XFS_SUPER_MAGIC: u32 = 0x5846_5342;
 
@@ -132,6 +134,31 @@ pub fn exclusive_bytes(file: &File) -> io::Result<u64> {
     }
     let scaled = exclusive.saturating_mul(allocated.into()).checked_div(seen);
     Ok(scaled.map_or(allocated, |bytes| bytes as u64))
+}
+
+/// The extents within `range` that other files have too: their range in the file, and their address on the device. Any others
+/// are left out, as are all if the file system has no map.
+#[must_use]
+pub fn shared_in(file: &File, range: &Range<u64>) -> Vec<(Range<u64>, u64)> {
+    let mut shared = Vec::new();
+    each_extent(file, range, &mut |extent| {
+        if extent.flags & !FIEMAP_HARMLESS == FIEMAP_EXTENT_SHARED {
+            let end = extent.logical.saturating_add(extent.length);
+            shared.push((extent.logical..end, extent.physical));
+        }
+    });
+    shared
+}
+
+fn each_extent(file: &File, range: &Range<u64>, visit: &mut dyn FnMut(&Extent)) {
+    let mut start = range.start;
+    while start < range.end
+        && let Ok(map) = map(file, start, range.end - start)
+        && let extents @ [.., last] = &map.extents[..map.mapped.min(map.capacity) as usize]
+    {
+        extents.iter().for_each(&mut *visit);
+        start = last.logical.saturating_add(last.length).max(start + 1);
+    }
 }
 
 /// Whether the first block may also belong to another file.

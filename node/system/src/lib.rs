@@ -4,6 +4,7 @@
 pub mod address;
 pub mod atomic_file;
 pub mod ebpf;
+pub mod emergency_space;
 pub mod encoding;
 pub mod extents;
 pub mod firmware;

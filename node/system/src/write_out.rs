@@ -38,3 +38,10 @@ fn sync_file_range(file: &File, bytes: u64, flags: u32) -> io::Result<()> {
         _ => Err(io::Error::last_os_error()),
     }
 }
+
+/// Frees the cached pages of a range that are clean, so that the next read is from the disk.
+pub fn evict(file: &File, range: &std::ops::Range<u64>) {
+    let length = std::num::NonZeroU64::new(range.end - range.start);
+    // This is only a hint.
+    let _ = rustix::fs::fadvise(file, range.start, length, rustix::fs::Advice::DontNeed);
+}

@@ -357,6 +357,36 @@ pub struct RestoreBackup {
     /// Whether to omit the NICs, labels and failover policy, for a test of the backup.
     #[serde(default)]
     pub isolated: bool,
+    /// Whether to continue past the parts of the backup that are lost. They become zeros, the volumes are marked as damaged, and the
+    /// job's notes list the ranges and the files. Requires feature level 5.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub skip_damaged: bool,
+}
+
+/// `POST /v1/backup-targets/{backup-target}/volumes`: a read-only volume that presents a disk of a backup. Requires feature level 5.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct CreateBackupVolume {
+    /// The complete ID of the backup.
+    pub backup: String,
+    /// The ID of the disk. The default is the first one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk: Option<String>,
+    /// The name of the volume.
+    pub name: String,
+    /// A pool that the VM's node has. The volume is listed in it, but takes no space.
+    pub pool: String,
+}
+
+/// The disk that a volume presents.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct VolumeBackup {
+    /// The ID of the backup.
+    pub backup: String,
+    /// The ID of the disk.
+    pub disk: String,
 }
 
 /// `POST /v1/backup-targets/{backup-target}/boot-test`: the backup to boot.

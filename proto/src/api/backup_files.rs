@@ -13,13 +13,16 @@ pub struct ReadBackupFiles {
     pub backup: String,
     /// The path in the guest.
     pub path: String,
-    /// The ID of a disk. The default is the one with the root file system.
+    /// The ID of a disk, or an LVM volume as `GROUP/VOLUME`. The default is the one with the root file system.
     pub disk: Option<String>,
     /// The number of a partition, or 0 for a whole disk. The path is then relative to its file system.
     pub partition: Option<u32>,
     /// Whether to send data and subdirectories too.
     #[serde(default)]
     pub content: bool,
+    /// Whether to read the whole backup instead, and to list the ranges that are lost, and the files in them.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lost: bool,
 }
 
 /// What a node's file system reader is given.
@@ -29,6 +32,8 @@ pub struct FileSearch {
     pub query: ReadBackupFiles,
     /// The disks in the backup.
     pub disks: Vec<DiskDefinition>,
+    /// For [`ReadBackupFiles::lost`], the lost ranges of each.
+    pub lost: Vec<Vec<std::ops::Range<u64>>>,
 }
 
 /// A part with the offset [`FileRecord::OFFSET`], in JSON. Other parts are data of the last entry.
@@ -46,6 +51,8 @@ pub enum FileRecord {
     Warning(String),
     /// A file. A directory precedes its entries.
     Entry(FileEntry),
+    /// A range or a file that is lost, as a text for the user.
+    Lost(String),
 }
 
 impl FileRecord {

@@ -210,6 +210,9 @@ pub struct Settings {
     /// The time between two scrubs of a volume: 1 minute to 365 days, or 0 for never.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scrub_interval_seconds: Option<u32>,
+    /// How long data must be idle before it gets a digest: up to a day, or 0 to leave that to scrubs. A change requires feature level 5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub digest_delay_seconds: Option<u32>,
     /// Whether the cluster rebalances VMs by itself.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rebalance: Option<cluster::RebalanceMode>,
@@ -317,6 +320,9 @@ pub struct Configure {
     /// The time between two scrubs of a volume: 1 minute to 365 days, or 0 for never.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scrub_interval_seconds: Option<u32>,
+    /// How long data must be idle before it gets a digest: up to a day, or 0 to leave that to scrubs. A change requires feature level 5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub digest_delay_seconds: Option<u32>,
     /// Whether the cluster rebalances VMs by itself.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rebalance: Option<cluster::RebalanceMode>,
@@ -440,6 +446,7 @@ impl Settings {
             resync_bytes_per_second: Some(settings.replication.resync_rate),
             replace_replicas_after_seconds: Some(settings.replication.replace_after_s),
             scrub_interval_seconds: Some(settings.replication.scrub_interval_s),
+            digest_delay_seconds: Some(settings.digest_delay_s()),
             rebalance: Some(settings.rebalance.mode),
             rebalance_window_seconds: Some(settings.rebalance.window_s),
             rebalance_cooldown_seconds: Some(settings.rebalance.cooldown_s),
@@ -517,6 +524,7 @@ impl Configure {
             migration_transport: changed(self.migration_transport, &settings.migration_transport),
             image_mirror: changed(self.image_mirror.clone(), &settings.image_mirror),
             on_host_fault: changed(self.on_host_fault, &settings.on_host_fault),
+            digest_delay: changed(self.digest_delay_seconds, &settings.digest_delay_s()),
             cpu_grouping: changed(self.cpu_grouping, &settings.cpu_grouping),
         }
     }

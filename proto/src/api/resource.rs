@@ -91,6 +91,9 @@ pub struct CreatePoolWithOptions {
     /// For a local pool, whether VMs and replicas bypass the page cache. Requires feature level 4.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub direct_io: bool,
+    /// For a local pool, whether VMs check what they read against its digests. Requires feature level 5.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub verify_reads: bool,
 }
 
 /// `PUT /v1/pools/{pool}/options`: the options of a local pool. Absent fields are unchanged.
@@ -98,12 +101,15 @@ pub struct CreatePoolWithOptions {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct SetPool {
-    /// The size of a file-backed pool on each node, in bytes. It cannot shrink.
+    /// The size of a file-backed pool on each node, in bytes. No file shrinks, so it cannot be below the smallest one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub size_bytes: Option<u64>,
     /// Whether VMs and replicas bypass the page cache. It applies fully once a VM has started or migrated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub direct_io: Option<bool>,
+    /// Whether VMs check what they read against its digests. Requires feature level 5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub verify_reads: Option<bool>,
 }
 
 /// A storage pool: a directory that holds volumes as files, or a Ceph pool.
@@ -133,6 +139,9 @@ pub struct Pool {
     /// Whether direct I/O is enabled for a local pool.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub direct_io: bool,
+    /// Whether VMs check what they read from a local pool against its digests.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub verify_reads: bool,
     /// A local pool on each node that can access it or has failed to set it up. Absent below feature level 4.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub status: Vec<PoolStatus>,
@@ -226,6 +235,9 @@ pub struct Volume {
     /// The VM that the volume is attached to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub attached: Option<Named>,
+    /// The disk of a backup that it presents, read-only.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backup: Option<super::VolumeBackup>,
     /// Whether the volume is being deleted. A node has yet to remove its image file.
     pub deleting: bool,
     /// Present while another node may have a newer copy after an interrupted migration.

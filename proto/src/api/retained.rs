@@ -38,6 +38,9 @@ pub struct RetainedCopy {
     pub restoring: Option<Named>,
     /// Whether the copy is being deleted. A node has yet to remove its file.
     pub deleting: bool,
+    /// Whether some of its data is damaged. A volume that is restored from it is marked.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub damaged: bool,
 }
 
 keywords! {

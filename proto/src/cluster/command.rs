@@ -562,6 +562,8 @@ pub enum ResourceCommand {
     ChangeRetained(crate::id::RetainedCopyId, Box<super::RetentionChange>),
     /// Create a local pool with options, change them, or report on a local pool.
     ChangePool(PoolId, Box<super::PoolChange>),
+    /// Create a volume that presents a disk of a backup. Requires feature level 5.
+    CreateBackupVolume(Box<super::NewBackupVolume>),
 }
 record!(ResourceCommand, Kind::ResourceCommand, version = 1);
 

@@ -180,6 +180,9 @@ pub struct RestoreDetails {
     pub originals: Vec<Option<super::OriginalVolume>>,
     /// How the new VM differs from the one in the backup.
     pub warnings: Vec<String>,
+    /// Whether to continue past the parts of the backup that are lost (BAK-42).
+    #[rkyv(with = Required<{ field::name("restore.skips") }, 5>)]
+    pub skips_damage: bool,
 }
 
 impl RestoreDetails {
@@ -390,4 +393,8 @@ pub struct JobResult {
     pub notes: Vec<String>,
     /// The epoch in which the VM continues from the snapshot's memory. The state sets this.
     pub resumes: Option<Epoch>,
+    /// The index of each disk that a restore has filled with zeros where the backup is lost, and where that is.
+    #[rkyv(with = Required<{ field::name("result.lost") }, 5>)]
+    #[serde(default)]
+    pub lost: Vec<(u32, super::CopyDamage)>,
 }

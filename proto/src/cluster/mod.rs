@@ -46,6 +46,7 @@ mod admission;
 mod agent;
 mod arch_capabilities;
 mod backup;
+mod backup_disk;
 mod backup_record;
 mod certificate;
 mod command;
@@ -110,6 +111,7 @@ pub use backup::{
     BackupCommand, BackupSchedule, BackupTarget, GuestBackups, SchedulePlan, TargetAccess,
     TargetBackups, Tracking, VmSnapshot,
 };
+pub use backup_disk::{BackupDisk, NewBackupVolume};
 pub use backup_record::{BackupRecord, BackupRef, BackupStatus};
 pub use certificate::{
     CaReplacement, CertificateCommand, CertificateReport, ClusterCa, NodeCertificate,
@@ -166,8 +168,8 @@ pub use rbd::RbdPool;
 pub use rebalance::{MoveOutcome, MoveReason, Rebalance, RebalanceCommand, RebalanceMove};
 pub use released::{Released, RoomForNodeLoss};
 pub use replication::{
-    CertificateDigest, DesiredVolume, DigestCheck, ReplicaChange, ReplicaCommand, ReplicaId,
-    ReplicaProblem, ReplicaServer, Replication, Rewind, Scrub, SyncState, VolumeDamage,
+    CertificateDigest, CopyDamage, DesiredVolume, DigestCheck, ReplicaChange, ReplicaCommand,
+    ReplicaId, ReplicaProblem, ReplicaServer, Replication, Rewind, Scrub, SyncState, VolumeDamage,
     VolumeOrigin, VolumeReplica, VolumeWriter, WriterReport,
 };
 pub use resource::*;

@@ -207,7 +207,13 @@ impl ResourceCommand {
             }
             Self::CreateNetwork { .. } | Self::DeleteNetwork { .. } => Network::REQUIRES,
             Self::CreateRule { .. } | Self::DeleteRule { .. } => PlacementRule::REQUIRES,
+            Self::ChangeRetained(_, change)
+                if matches!(**change, super::RetentionChange::Damaged(_)) =>
+            {
+                Some((FeatureLevel::HEALTH, "scrubbing a retained copy"))
+            }
             Self::ChangeRetained(..) => super::RetainedCopy::REQUIRES,
+            Self::CreateBackupVolume(_) => Some((FeatureLevel::HEALTH, "attaching a backup")),
         }
     }
 }

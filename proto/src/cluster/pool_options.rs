@@ -4,6 +4,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use super::{DesiredVolume, Node, Pool, ReplicaId};
 use crate::codes::CodedError;
+use crate::field::{self, Required};
 use crate::id::{NodeId, PoolId};
 
 /// The options of a local pool.
@@ -13,6 +14,9 @@ pub struct PoolOptions {
     pub size_bytes: Option<u64>,
     /// Whether VMs and replicas bypass the page cache.
     pub direct_io: bool,
+    /// Whether VMs check what they read against its digests (DIG-08).
+    #[rkyv(with = Required<{ field::name("pool.verify") }, 5>)]
+    pub verify_reads: bool,
 }
 
 /// A local pool on one node.
@@ -44,6 +48,9 @@ pub enum PoolChange {
         size_bytes: Option<u64>,
         /// [`PoolOptions::direct_io`].
         direct_io: Option<bool>,
+        /// [`PoolOptions::verify_reads`].
+        #[rkyv(with = Required<{ field::name("pool.set-verify") }, 5>)]
+        verify_reads: Option<bool>,
     },
     /// A node's report.
     Report(NodeId, PoolStatus),

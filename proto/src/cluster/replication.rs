@@ -62,6 +62,10 @@ pub struct Replication {
     #[rkyv(with = Required<{ field::name("repl.rewind") }, 4>)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rewind: Option<Rewind>,
+    /// The space that a new replica needs at least, as far as a copy that had to yield has shown (POOL-09).
+    #[rkyv(with = Required<{ field::name("repl.copy-bytes") }, 5>)]
+    #[serde(skip)]
+    pub copy_bytes: u64,
 }
 
 /// Tells the primary's server to give its undo log to a standby that takes over (REP-31).
@@ -295,6 +299,19 @@ pub enum ReplicaChange {
     CancelScrub,
     /// Forget the damage that scrubs have found. Requires feature level 4.
     ClearDamage,
+    /// Give a plain volume a writer and metadata, so that it can have digests. Requires feature level 5.
+    AddMetadata,
+    /// From the node of this replica: see [`WriterReport::Mismatch`]. Requires feature level 5.
+    Mismatch {
+        /// The replica.
+        replica: ReplicaId,
+        /// The offset of the first region that fails its digest.
+        offset: u64,
+        /// The size of the regions that no replica has intact.
+        lost_bytes: u64,
+    },
+    /// From a new replica's node: its copy must stop, because it has taken this many bytes that VMs need. Requires feature level 5.
+    Yield(ReplicaId, u64),
 }
 
 /// What a writer proposes.
@@ -312,6 +329,10 @@ pub enum WriterReport {
         version: u64,
         /// See [`VolumeReplica::resync_bytes`].
         bytes: u64,
+        /// What its first copy has found.
+        #[rkyv(with = Required<{ field::name("admit.damage") }, 5>)]
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        damage: Option<CopyDamage>,
     },
     /// Remove a replica from the in-sync set, or record why it cannot be resynced. Dropping the primary requires feature level 5.
     Drop {
@@ -370,6 +391,22 @@ pub enum WriterReport {
     },
     /// A resync would overwrite a flush that may have completed. Requires feature level 4.
     UnconfirmedFlush(ReplicaId),
+    /// A read outside a scrub has found wrong data. Requires feature level 5.
+    Mismatch {
+        /// Its offset.
+        offset: u64,
+        /// The size of the regions that no replica has intact. If it is 0, a scrub decides.
+        lost_bytes: u64,
+    },
+}
+
+/// The regions that a copy has found damaged on every replica.
+#[derive(Archive, Serialize, Deserialize, Decode, Encode, Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CopyDamage {
+    /// The offset of the first one.
+    pub offset: u64,
+    /// The size of all.
+    pub bytes: u64,
 }
 
 /// A volume of which a node has a replica, in the node's desired state.
@@ -419,13 +456,28 @@ impl Replication {
             unconfirmed: Vec::new(),
             damage: None,
             rewind: None,
+            copy_bytes: 0,
         }
     }
 
-    /// Whether the volume has never had a second replica or a scrub. It is then a file without metadata, and `writer` is not updated.
+    /// Whether the volume has never had a second replica or a writer for its digests. It is then a file without metadata, and `writer` is not updated.
     #[must_use]
     pub const fn is_plain(&self) -> bool {
         self.last_replica == 1
+    }
+
+    /// Gives a plain volume a writer and a metadata file, as a second replica would.
+    pub const fn add_metadata(&mut self) {
+        if self.is_plain() {
+            self.last_replica += 1;
+        }
+    }
+
+    /// Whether no other replica than `id` has ever been complete.
+    #[must_use]
+    pub fn is_only_complete(&self, id: ReplicaId) -> bool {
+        let mut others = self.replicas.iter().filter(|other| other.id != id);
+        others.all(|other| other.sync == SyncState::New)
     }
 
     /// Whether the volume has one replica, and should have no other.

@@ -83,6 +83,9 @@ pub struct Volume {
     /// The volume that it stands for, if a restore has brought back that one's VM.
     #[rkyv(with = field::Required<{ field::name("volume.restored") }, 4>)]
     pub restored_from: Option<Box<OriginalVolume>>,
+    /// The disk of a backup that it presents, read-only. It then has no file, no node and no replicas (BAK-43).
+    #[rkyv(with = field::Required<{ field::name("volume.backup") }, 5>)]
+    pub backup: Option<Box<super::BackupDisk>>,
 }
 record!(Volume, Kind::Volume, version = 1; converted);
 

@@ -34,7 +34,7 @@ pub struct RetainedCopy {
     pub reason: RetentionReason,
     /// What its node should do with it.
     pub phase: RetentionPhase,
-    /// The damage that its volume was marked with (REP-28).
+    /// The damage that its volume was marked with (REP-28), or that a scrub has found since.
     #[rkyv(with = Required<{ field::name("retained.damage") }, 4>)]
     pub damage: Option<VolumeDamage>,
 }
@@ -64,6 +64,8 @@ pub enum RetentionChange {
     Restored,
     /// From its node: the file no longer exists.
     Gone,
+    /// From its node: the file fails its digests (DIG-09). Requires feature level 5.
+    Damaged(super::CopyDamage),
 }
 
 impl RetainedCopy {

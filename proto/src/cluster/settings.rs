@@ -60,6 +60,9 @@ pub struct Settings {
     /// Which hosts share a CPU baseline.
     #[rkyv(with = Required<{ field::name("settings.cpus") }, 5>)]
     pub cpu_grouping: CpuGrouping,
+    /// See [`Settings::digest_delay_s`], which has the default.
+    #[rkyv(with = Required<{ field::name("settings.digests") }, 5>)]
+    pub digest_delay: Option<u32>,
 }
 record!(Settings, Kind::Settings, version = 1);
 
@@ -105,6 +108,9 @@ pub struct Desired {
     /// See [`Settings::cpu_grouping`].
     #[rkyv(with = Required<{ field::name("desired.cpus") }, 5>)]
     pub cpu_grouping: Option<CpuGrouping>,
+    /// See [`Settings::digest_delay_s`].
+    #[rkyv(with = Required<{ field::name("desired.digests") }, 5>)]
+    pub digest_delay: Option<u32>,
 }
 
 keywords! {
@@ -198,6 +204,12 @@ impl Default for ReplicationSettings {
 }
 
 impl Settings {
+    /// How long data must be idle before it gets a digest, in seconds; 0 leaves that to scrubs.
+    #[must_use]
+    pub fn digest_delay_s(&self) -> u32 {
+        self.digest_delay.unwrap_or(120)
+    }
+
     /// The command's argument that changes nothing.
     #[must_use]
     pub fn unchanged(&self) -> Desired {
@@ -217,6 +229,7 @@ impl Settings {
             image_mirror: None,
             on_host_fault: None,
             cpu_grouping: None,
+            digest_delay: None,
         }
     }
 
@@ -237,6 +250,7 @@ impl Settings {
             ca: self.ca.clone(),
             ha_pause: self.ha_pause,
             cpu_grouping: desired.cpu_grouping.unwrap_or(self.cpu_grouping),
+            digest_delay: desired.digest_delay.or(self.digest_delay),
             on_host_fault: desired.on_host_fault.unwrap_or(self.on_host_fault),
             replication: desired.replication.unwrap_or(self.replication),
             rebalance: desired.rebalance.unwrap_or(self.rebalance),
@@ -302,6 +316,7 @@ impl Default for Settings {
             image_mirror: String::new(),
             on_host_fault: HostFaultPolicy::default(),
             cpu_grouping: CpuGrouping::default(),
+            digest_delay: None,
             ha_pause: None,
         }
     }

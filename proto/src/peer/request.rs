@@ -212,6 +212,12 @@ pub enum DataRequest {
     QuorumAlert(crate::id::ReceiverId),
     /// Send a message that the sender could not deliver. Requires feature level 5.
     Notify(Box<RelayedNotification>),
+    /// Read this region of the receiver's replica: [`PeerResponse::Done`], then its bytes. Requires feature level 5.
+    Region(VolumeId, u64),
+    /// Read the [`PoolUsage`](crate::api::PoolUsage) of the receiver's local pool. Requires feature level 5.
+    PoolUsage(crate::id::PoolId),
+    /// Read the [`DataUsage`](crate::api::DataUsage) of the receiver's copies of these volumes. Requires feature level 5.
+    DataUsage(Vec<VolumeId>),
 }
 
 /// A message that another node delivers.
@@ -241,6 +247,8 @@ pub enum CloneStep {
     Restore(Vec<(u64, Vec<u8>)>),
     /// The clone now equals the job's volume.
     Finish,
+    /// Before `Finish`: check these regions against these digests. Requires feature level 5.
+    Verify(Vec<(u64, u64)>),
 }
 
 /// A request of a node that cannot reach the leader.

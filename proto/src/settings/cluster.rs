@@ -167,7 +167,12 @@ pub const CLUSTER: &[Setting] = &[
     },
     Setting {
         name: "scrub_interval_seconds", option: "scrub-interval", title: "Scrub interval",
-        help: "Time between two scrubs of a replicated volume",
+        help: "Time between two scrubs of a local volume, a snapshot or an image",
         kind: number(Seconds, 60, 365 * DAY, "never"), default: "7d", ..REPLICATION
+    },
+    Setting {
+        name: "digest_delay_seconds", option: "digest-delay", title: "Digest delay",
+        help: "How long data must be idle before it gets a digest",
+        kind: number(Seconds, 1, DAY, "only at scrubs"), default: "2m", level: 5, ..REPLICATION
     },
 ];

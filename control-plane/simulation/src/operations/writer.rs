@@ -192,6 +192,7 @@ impl World {
             replica: peer.id,
             version,
             bytes: 0,
+            damage: None,
         };
         self.report(volume, term, admit);
         Some(())

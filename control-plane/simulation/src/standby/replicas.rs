@@ -156,6 +156,7 @@ impl World {
                     replica,
                     version,
                     bytes: 0,
+                    damage: None,
                 },
                 (false, true) if self.random.one_in(8) => WriterReport::Drop {
                     replica,

@@ -507,3 +507,32 @@ fn a_post_copy_migration_ends_without_its_lost_source_unless_its_vm_may_wait() {
         assert_eq!(follows(&mut cluster), [may_wait, false]);
     }
 }
+
+#[test]
+fn a_plain_volume_gets_metadata_after_the_digest_delay() {
+    for level in [FeatureLevel::OPERATIONS, FeatureLevel::HEALTH] {
+        let mut cluster = Cluster::at_level(3, level);
+        cluster.create_volume(1, &[1]);
+        let mut leader = Leader::of(&cluster);
+        leader.run(&mut cluster, 0);
+        leader.run(&mut cluster, 119);
+        assert!(cluster.of(1).is_plain());
+        leader.run(&mut cluster, 1);
+        assert_eq!(cluster.of(1).is_plain(), level < FeatureLevel::HEALTH);
+    }
+}
+
+#[test]
+fn a_copy_that_has_yielded_is_removed_and_needs_more_space_next_time() {
+    let mut cluster = Cluster::running(3);
+    cluster.change(1, ReplicaChange::Add(node(3))).unwrap();
+    let give_up = |cluster: &mut Cluster, on| {
+        cluster.change(1, ReplicaChange::Yield(cluster.id(1, on), 1 << 20))
+    };
+    give_up(&mut cluster, 2).unwrap_err();
+    give_up(&mut cluster, 3).unwrap();
+    assert_eq!(
+        (&*cluster.layout(1), cluster.of(1).copy_bytes),
+        ("1* 2", 2 << 20)
+    );
+}

@@ -94,10 +94,21 @@ struct Planner<'a> {
 #[must_use]
 pub fn replicas(state: &State, space: &Space, facts: &ReplicaFacts) -> ReplicaPlan {
     let (mut groups, mut guests, mut holders) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
+    let mut raised = Vec::new();
     for volume in state.volumes().filter(|volume| !volume.erasing) {
         let Some(replication) = volume.replication.as_deref() else {
             continue;
         };
+        if let Some(wanted) = state
+            .replicas_for_lost_disk(volume)
+            .filter(|_| facts.vacated.is_none())
+        {
+            raised.push(ReplicaCommand {
+                volume: volume.id,
+                change: ReplicaChange::SetWanted(wanted),
+            });
+            continue;
+        }
         let (held, homes): (Vec<_>, _) = match volume.holder {
             Some(ObjectRef::Snapshot(id))
                 if let Some(snapshot) = state.object::<VmSnapshot>(id) =>
@@ -148,8 +159,19 @@ pub fn replicas(state: &State, space: &Space, facts: &ReplicaFacts) -> ReplicaPl
             volumes,
         });
     }
+    // The other volumes of those snapshots are planned in the next round, together with these.
+    groups.retain(|group| {
+        group
+            .volumes
+            .iter()
+            .all(|(volume, _)| raised.iter().all(|one| one.volume != volume.id))
+    });
+    let plan = ReplicaPlan {
+        commands: raised,
+        ..ReplicaPlan::default()
+    };
     if groups.is_empty() {
-        return ReplicaPlan::default();
+        return plan;
     }
     // Copies are limited, so the volumes that are closest to being lost go first.
     groups.sort_by_cached_key(|group| {
@@ -177,7 +199,7 @@ pub fn replicas(state: &State, space: &Space, facts: &ReplicaFacts) -> ReplicaPl
         space: space.with_copies(state),
         load: Load::of(state, &groups),
         queued: BTreeSet::new(),
-        plan: ReplicaPlan::default(),
+        plan,
     };
     for group in &groups {
         let is_migrating = group

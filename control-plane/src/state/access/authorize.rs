@@ -63,6 +63,9 @@ impl State {
             Command::Guest(command) => author.guest(command),
             Command::Backup(command) => author.backup(command),
             Command::Access(command) => author.access(command),
+            Command::Resource(ResourceCommand::CreateBackupVolume(new)) => {
+                author.creates(&new.name)
+            }
             Command::Resource(ResourceCommand::CreateVolume { name, .. })
             | Command::Image(ImageCommand::Create { name, .. }) => author.creates(name),
             Command::Resource(

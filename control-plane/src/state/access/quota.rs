@@ -23,10 +23,9 @@ impl State {
     pub fn used_by(&self, project: &str) -> Resources {
         let guests = self.guests.in_project(project).map(of_guest);
         // The volumes of a job are part of what the job has reserved.
-        let volumes = self
-            .volumes
-            .in_project(project)
-            .filter(|volume| !matches!(volume.holder, Some(ObjectRef::Job(_))));
+        let volumes = self.volumes.in_project(project).filter(|volume| {
+            !matches!(volume.holder, Some(ObjectRef::Job(_))) && volume.backup.is_none()
+        });
         let sizes = volumes.map(Volume::reserved_bytes).chain(
             self.images
                 .in_project(project)

@@ -1,9 +1,9 @@
 //! The life of a job. The log has its volumes before they are written, so a failure never leaves a file behind (BAK-04).
 
 use godwit_proto::cluster::{
-    BackupTarget, EventKind, ImageContent, Job, JobPhase, JobResult, ObjectRef, Owner,
+    BackupTarget, CopyDamage, EventKind, ImageContent, Job, JobPhase, JobResult, ObjectRef, Owner,
     PlannedVolume, PoolKind, Replication, Restoration, RestoreDetails, Task, Tracking, VmSnapshot,
-    Volume, VolumeContent, limits, project_name,
+    Volume, VolumeContent, VolumeDamage, limits, project_name,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{GuestId, JobId, NodeId, VolumeId};
@@ -89,6 +89,7 @@ impl State {
             self.check_conflicts(guest, action)?;
         }
         self.check_replaceable(task)?;
+        guest.map_or(Ok(()), |guest| self.check_no_backup_disk(guest, task))?;
         match (task, guest) {
             (Task::Snapshot { name, memory, .. }, Some(guest)) => {
                 let refuse = |found, fix| Err(Refusal::guest_state(guest, found, fix));
@@ -212,7 +213,9 @@ impl State {
             });
         }
         // A refusal would leave it in the queue forever.
-        if let Err(refusal) = self.check_quota_of_job(&job) {
+        let guest = job.task.guest().and_then(|guest| self.guest(guest));
+        let has_disks = guest.map_or(Ok(()), |guest| self.check_no_backup_disk(guest, &job.task));
+        if let Err(refusal) = has_disks.and_then(|()| self.check_quota_of_job(&job)) {
             return Ok(self.fail_job(context, job, refusal.to_coded_error(), false));
         }
         let planned = self.planned_volumes(&job.task);
@@ -279,6 +282,7 @@ impl State {
                 holder: Some(ObjectRef::Job(id)),
                 inherited_id: None,
                 restored_from: None,
+                backup: None,
             });
             self.changed(context, ObjectRef::Volume(volume));
             job.volumes.push(volume);
@@ -332,6 +336,7 @@ impl State {
         if job.phase != JobPhase::Running
             || sizes.len() != job.volumes.len()
             || result.notes.len() > MAX_NOTES
+            || result.lost.len() > job.volumes.len()
         {
             return Err(Refusal::invalid("result", "does not fit the job"));
         }
@@ -347,7 +352,20 @@ impl State {
         };
         result.notes.extend(self.replica_warnings(&job));
         result.notes.extend(self.target_warning(&job));
-        let damage = self.inherited_damage(&job);
+        let mut damage = self.inherited_damage(&job);
+        damage.extend(
+            result
+                .lost
+                .iter()
+                .filter_map(|(index, CopyDamage { offset, bytes })| {
+                    let found = VolumeDamage {
+                        bytes: *bytes,
+                        offset: *offset,
+                        found: context.now,
+                    };
+                    Some((*job.volumes.get(*index as usize)?, found))
+                }),
+        );
         let message = self.apply_result(context, &job, sizes, image, &mut result)?;
         self.mark_damaged(context, damage);
         (job.phase, job.source) = (JobPhase::Succeeded(Box::new(result)), None);

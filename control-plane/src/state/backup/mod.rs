@@ -17,6 +17,7 @@
 //! | `sources` | where a job can run, and whether what it has read is valid |
 //! | `snapshots` | deletes snapshots, and keeps them with their VM |
 
+mod attached;
 mod boot_tests;
 mod clones;
 mod damage;

@@ -229,6 +229,9 @@ impl State {
                 *id,
                 planned.get(index).map_or(1, |planned| planned.replicas),
             );
+            if holder.is_none() {
+                self.keep_digests(context, *id);
+            }
         }
     }
 

@@ -148,6 +148,37 @@ impl State {
             .for_each(|copy| self.raise_replica_count(context, copy, wanted));
     }
 
+    /// The replicas that the volume of a snapshot needs to survive what its VM survives, if it has fewer. This is for the volumes
+    /// that follow no local disk of the VM: those of disks that it no longer has, and the memory.
+    pub(crate) fn replicas_for_lost_disk(&self, volume: &Volume) -> Option<u8> {
+        let (Some(ObjectRef::Snapshot(id)), Some(own)) = (volume.holder, &volume.replication)
+        else {
+            return None;
+        };
+        let snapshot = self.object::<VmSnapshot>(id)?;
+        let guest = self.guest(snapshot.guest)?;
+        let saved = snapshot
+            .template
+            .volumes
+            .iter()
+            .find(|disk| disk.volume == volume.id);
+        let local = guest.template.volumes.iter().filter_map(|disk| {
+            Some((
+                &disk.id,
+                self.volume(disk.volume)?.replication.as_ref()?.wanted,
+            ))
+        });
+        if local
+            .clone()
+            .any(|(id, _)| saved.is_some_and(|disk| disk.id == *id))
+        {
+            return None;
+        }
+        // A VM without local disks survives the loss of any node.
+        let needed = local.map(|(_, wanted)| wanted).min().unwrap_or(2);
+        (own.wanted + 1..=needed).rfind(|count| self.check_replica_count(own.pool, *count).is_ok())
+    }
+
     /// Does nothing unless the volume is in a local pool.
     pub(in crate::state) fn raise_replica_count(
         &mut self,

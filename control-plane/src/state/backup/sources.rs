@@ -172,6 +172,9 @@ impl State {
     #[must_use]
     pub fn place_of_volume(&self, volume: &Volume) -> JobPlace {
         match volume.attached.and_then(|guest| self.guest(guest)) {
+            _ if volume.backup.is_some() => JobPlace::Nowhere(
+                "it presents a backup; restore that, and export the new volume".into(),
+            ),
             Some(guest) => self.place_of_guest(guest, volume.id.as_bytes()),
             None => self.reader_of(&[volume], None, volume.id.as_bytes()),
         }

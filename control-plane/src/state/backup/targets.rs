@@ -66,9 +66,13 @@ impl State {
         let jobs = self
             .unfinished_jobs()
             .filter(|job| job.task.target() == Some(id));
+        let attached = self
+            .volumes()
+            .filter(|volume| volume.backup.as_ref().is_some_and(|disk| disk.target == id));
         let user = schedules
             .map(|schedule| ObjectRef::Schedule(schedule.id))
             .chain(jobs.map(|job| ObjectRef::Job(job.id)))
+            .chain(attached.map(|volume| ObjectRef::Volume(volume.id)))
             .next();
         match user {
             Some(user) => Err(self.in_use(ObjectRef::Target(id), self.called(user))),

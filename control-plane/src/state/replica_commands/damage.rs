@@ -2,9 +2,12 @@
 //!
 //! One write erases the digest of a whole region, so a later scrub that finds nothing is no evidence of a repair.
 
-use godwit_proto::cluster::{DigestCheck, VolumeDamage};
+use godwit_proto::cluster::{CopyDamage, DigestCheck, ReplicaId, VolumeDamage};
 
 use super::{Edit, Refusal};
+
+const COPY_WITH_DAMAGE: &str =
+    "restore that data from a backup, or try again to migrate the volume with its damage";
 
 impl Edit<'_> {
     pub(super) fn record_digest_check(&mut self, check: DigestCheck) {
@@ -40,7 +43,42 @@ impl Edit<'_> {
         Ok(())
     }
 
+    /// Takes what a job, a node's scrub or a guest's read has found. The scrub of the volume repairs it, or finds the rest.
+    pub(super) fn note_mismatch(&mut self, replica: ReplicaId, offset: u64, lost_bytes: u64) {
+        let is_checked =
+            self.replication.scrub.is_requested || lost_bytes > 0 && self.replication.is_single();
+        let is_scrubbed = is_checked || self.request_scrub().is_ok();
+        if lost_bytes > 0 {
+            self.add_damage("a read", offset, lost_bytes);
+        } else {
+            let next = match is_scrubbed {
+                true => "a scrub checks the volume",
+                false => "check its disk, and scrub the volume",
+            };
+            self.note(
+                replica,
+                &format!("may be damaged near offset {offset}; {next}"),
+            );
+        }
+    }
+
+    /// New damage fails a migration once, so that it is not copied unnoticed. It must not keep a VM on a failing disk.
+    pub(super) fn note_copy_damage(&mut self, CopyDamage { offset, bytes }: CopyDamage) {
+        let primary = self.replication.primary().map(|primary| primary.node);
+        if let (None, Some(node)) = (self.replication.damage, primary) {
+            let text = format!(
+                "it is damaged within {bytes} bytes, first at offset {offset}, and no replica has an intact copy"
+            );
+            self.failure = Some((node, text, COPY_WITH_DAMAGE));
+        }
+        self.add_damage("a copy", offset, bytes);
+    }
+
     fn record_damage(&mut self, offset: u64, bytes: u64) {
+        self.add_damage("a scrub", offset, bytes);
+    }
+
+    fn add_damage(&mut self, finder: &str, offset: u64, bytes: u64) {
         let found = self.now;
         self.replication.add_damage(VolumeDamage {
             bytes,
@@ -48,7 +86,7 @@ impl Edit<'_> {
             found,
         });
         self.event = Some(format!(
-            "a scrub found damage within {bytes} bytes, first at offset {offset}, and no replica has an intact copy; check the disk, and restore the data from a backup"
+            "{finder} found damage within {bytes} bytes, first at offset {offset}, and no replica has an intact copy; check the disk, and restore the data from a backup"
         ));
     }
 

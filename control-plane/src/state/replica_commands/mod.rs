@@ -68,6 +68,13 @@ impl State {
                 ));
             }
             (Some(replication), _) => (**replication).clone(),
+            (None, _) if volume.backup.is_some() => {
+                return Err(Refusal::volume_state(
+                    &volume,
+                    "presents a backup, and has no data of its own",
+                    "",
+                ));
+            }
             (None, _) if volume.node.is_none() => {
                 return Err(Refusal::volume_state(
                     &volume,
@@ -210,6 +217,30 @@ impl Edit<'_> {
             ReplicaChange::Scrub => self.request_scrub()?,
             ReplicaChange::CancelScrub => self.cancel_scrub()?,
             ReplicaChange::ClearDamage => self.clear_damage()?,
+            ReplicaChange::AddMetadata => {
+                self.check_conflicts()?;
+                self.replication.add_metadata();
+            }
+            &ReplicaChange::Mismatch {
+                replica,
+                offset,
+                lost_bytes,
+            } => {
+                self.replica(replica)?;
+                self.note_mismatch(replica, offset, lost_bytes);
+            }
+            &ReplicaChange::Yield(id, bytes) => {
+                let replica = self.replica(id)?.clone();
+                self.require_current(replica.sync == SyncState::New && replica.replaces.is_none())?;
+                self.note(
+                    id,
+                    "has given up its space, because the pool is nearly full",
+                );
+                // Doubling bounds the attempts, and all that they write.
+                self.replication.copy_bytes =
+                    bytes.saturating_mul(2).max(self.replication.copy_bytes);
+                remove(&mut self.replication, id, false);
+            }
             ReplicaChange::Add(node) => {
                 self.add(*node)?;
                 self.event = Some(format!("adding a replica on {}", self.state.name_of(*node)));

@@ -39,6 +39,7 @@ impl Edit<'_> {
                 replica: id,
                 version,
                 bytes,
+                damage,
             } => {
                 // The successor would not know that it has to wait for this replica.
                 let is_allowed =
@@ -53,13 +54,26 @@ impl Edit<'_> {
                 let origin = self.replication.primary().map(VolumeReplica::origin);
                 let replica = self.replica(*id)?;
                 // The primary may have changed since the replica was added.
-                if replica.sync == SyncState::New {
+                let is_new = replica.sync == SyncState::New;
+                if is_new {
                     replica.source = replica.source.and(origin);
                 }
                 (replica.sync, replica.since, replica.term) = (SyncState::InSync, now, term);
                 (replica.error, replica.resync_percent, replica.resync_bytes) =
                     (None, None, *bytes);
                 self.note(*id, "is in sync");
+                self.replication.copy_bytes = 0;
+                // It may have the data that no reachable replica had. If no scrub is possible now, the next one finds out.
+                if !is_new
+                    && self.replication.damage.is_some()
+                    && self.state.has_level_5()
+                    && !self.replication.scrub.is_requested
+                {
+                    let _ = self.request_scrub();
+                }
+                if let Some(damage) = damage {
+                    self.note_copy_damage(*damage);
+                }
             }
             WriterReport::Drop {
                 replica,
@@ -94,6 +108,9 @@ impl Edit<'_> {
                 offset,
                 bytes,
             } => self.note_damage(count, offset, bytes)?,
+            &WriterReport::Mismatch { offset, lost_bytes } => {
+                self.note_mismatch(self.replication.writer.replica, offset, lost_bytes);
+            }
             WriterReport::Generation(version, generation) => {
                 self.require_current(
                     *version == self.replication.version
@@ -136,10 +153,7 @@ impl Edit<'_> {
             "a scrub needs two",
         )?;
         self.require(self.replication.can_scrub(), CANNOT_SCRUB, RENEW_PROCESS)?;
-        if self.replication.is_plain() {
-            // This gives the volume a writer and a metadata file, as a second replica would.
-            self.replication.last_replica += 1;
-        }
+        self.replication.add_metadata();
         let scrub = &mut self.replication.scrub;
         (scrub.is_requested, scrub.uses_digests) = (true, has_digests);
         scrub.damaged_bytes = None;

@@ -1,6 +1,8 @@
-//! Damage that a scrub has found stays visible (REP-28).
+//! Damage that a scrub or a copy has found stays visible (REP-28, DIG-04).
 
-use godwit_proto::cluster::{DigestCheck, ObservedState, ReplicaChange, VmSnapshot, WriterReport};
+use godwit_proto::cluster::{
+    CopyDamage, DigestCheck, ObservedState, ReplicaChange, VmSnapshot, WriterReport,
+};
 
 use super::redundancy::rollback;
 use super::replicated::Cluster;
@@ -70,4 +72,61 @@ fn a_rollback_has_the_damage_of_its_snapshot_and_of_the_old_disk() {
         cluster.finish(job).unwrap();
         assert_eq!(cluster.disk_damage(), Some(512));
     }
+}
+
+#[test]
+fn a_mismatch_starts_a_scrub_or_marks_the_volume() {
+    let mismatch = |replica, lost_bytes| ReplicaChange::Mismatch {
+        replica,
+        offset: 512,
+        lost_bytes,
+    };
+    let mut cluster = Cluster::running(3);
+    cluster.change(1, mismatch(9, 0)).unwrap_err();
+    cluster.change(1, mismatch(2, 0)).unwrap();
+    assert!(cluster.of(1).scrub.is_requested);
+    assert_eq!(cluster.disk_damage(), None);
+    cluster.change(1, mismatch(1, 4096)).unwrap();
+    assert_eq!(cluster.disk_damage(), Some(512));
+}
+
+#[test]
+fn damage_that_a_first_copy_finds_fails_only_the_first_migration() {
+    let mut cluster = Cluster::unreplicated();
+    for is_first in [true, false] {
+        cluster.migrate(2).unwrap();
+        let admit = WriterReport::Admit {
+            replica: cluster.id(1, 2),
+            version: cluster.of(1).version,
+            bytes: 0,
+            damage: Some(CopyDamage {
+                offset: 512,
+                bytes: 4096,
+            }),
+        };
+        cluster.report(1, admit).unwrap();
+        assert_eq!(cluster.disk_damage(), Some(512));
+        assert_eq!(cluster.is_migrating(), !is_first);
+        cluster.settle();
+    }
+}
+
+#[test]
+fn a_damaged_volume_is_scrubbed_when_its_other_replica_returns() {
+    let mut cluster = Cluster::running(3);
+    cluster.drop_replica(1, 2).unwrap();
+    let (replica, offset, lost_bytes) = (1, 512, 4096);
+    cluster
+        .change(
+            1,
+            ReplicaChange::Mismatch {
+                replica,
+                offset,
+                lost_bytes,
+            },
+        )
+        .unwrap();
+    assert!(!cluster.of(1).scrub.is_requested);
+    cluster.admit(1, 2).unwrap();
+    assert!(cluster.of(1).scrub.is_requested);
 }

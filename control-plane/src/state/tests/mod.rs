@@ -2,6 +2,7 @@
 
 mod access;
 mod admission;
+mod attached_backups;
 mod backup_health;
 mod backup_records;
 mod bad_input;

@@ -10,6 +10,7 @@ fn resize(number: u8, gib: u64) -> Command {
     let set = PoolChange::Set {
         size_bytes: Some(gib << 30),
         direct_io: None,
+        verify_reads: None,
     };
     change_pool(pool(number), set)
 }
@@ -21,6 +22,7 @@ fn a_pool_never_shrinks_but_a_failed_growth_can_be_taken_back() {
         let options = PoolOptions {
             size_bytes: Some(size),
             direct_io: true,
+            verify_reads: false,
         };
         let (name, path) = ("fast".into(), path.into());
         let create = PoolChange::Create {

@@ -15,6 +15,7 @@ fn a_report_with_an_old_term_or_version_is_rejected() {
         replica: 2,
         version,
         bytes: 0,
+        damage: None,
     };
     let (term, version) = (cluster.of(1).writer.term, cluster.of(1).version);
     cluster.drop_replica(1, 2).unwrap();

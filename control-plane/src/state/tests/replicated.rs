@@ -381,6 +381,7 @@ impl Cluster {
             replica,
             version: found.version,
             bytes: 0,
+            damage: None,
         };
         self.change_volume(volume, ReplicaChange::Report(found.writer.term, admit))
     }

@@ -54,6 +54,8 @@ pub(super) fn need(method: &Method, route: Option<&str>) -> Need {
             | "/v1/guests/{guest}"
             | "/v1/volumes"
             | "/v1/volumes/{volume}"
+            | "/v1/volumes/{volume}/usage"
+            | "/v1/snapshots/{snapshot}/usage"
             | "/v1/retained-copies"
             | "/v1/retained-copies/{retained-copy}"
             | "/v1/images"
@@ -108,6 +110,7 @@ pub(super) fn need(method: &Method, route: Option<&str>) -> Need {
         (
             "GET",
             "/metrics"
+            | "/v1/pools/{pool}/usage"
             | "/v1/cluster/ca"
             | "/v1/cluster/rebalance"
             | "/v1/operations/{operation}"
@@ -154,6 +157,7 @@ pub(super) fn need(method: &Method, route: Option<&str>) -> Need {
             | "/v1/snapshots/{snapshot}/rollback"
             | "/v1/jobs/{job}/cancel"
             | "/v1/backup-targets/{backup-target}/restore"
+            | "/v1/backup-targets/{backup-target}/volumes"
             | "/v1/backup-targets/{backup-target}/boot-test",
         ) => Project(Operator),
         (

@@ -189,6 +189,7 @@ pub(crate) fn plan(
             originals,
             damage,
             warnings: bounded(planner.warnings),
+            skips_damage: request.skip_damaged,
         },
     })
 }

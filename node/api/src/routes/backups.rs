@@ -10,18 +10,20 @@ use godwit_backup::Id;
 use godwit_control_plane::scheduler::Purpose;
 use godwit_control_plane::state::State;
 use godwit_proto::api::{
-    BackupId, BackupList, BootBackup, CONSOLE_PROTOCOL, ClusterDump, CreateBackup, FileSearch,
-    PoolRoom, ReadBackupFiles, RepairBackups, RestoreBackup, VerifyBackups, VmDefinition, Written,
+    BackupId, BackupList, BootBackup, CONSOLE_PROTOCOL, ClusterDump, CreateBackup,
+    CreateBackupVolume, DiskDefinition, FileSearch, PoolRoom, ReadBackupFiles, RepairBackups,
+    RestoreBackup, VerifyBackups, VmDefinition, Written,
 };
 use godwit_proto::cluster::{
-    AccessRole, BackupCommand, BackupTarget, BootTest, Command, Job, NewGuest, Node, PlannedVolume,
-    Pool, PoolKind, Scheduling, Task, project_name,
+    AccessRole, BackupCommand, BackupDisk, BackupTarget, BootTest, Command, Job, NewBackupVolume,
+    NewGuest, Node, PlannedVolume, Pool, PoolKind, ResourceCommand, Scheduling, Task, Volume,
+    project_name,
 };
 use godwit_proto::codes::CodedError;
 use godwit_proto::codes::ErrorCode::{
     self, Busy, Disk, InUse, NotFound, SnapshotInvalid, SnapshotNewer, TimedOut, Unschedulable,
 };
-use godwit_proto::id::{GuestId, JobId, NodeId, TargetId};
+use godwit_proto::id::{GuestId, JobId, NodeId, TargetId, VolumeId};
 use godwit_system::random;
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -30,7 +32,7 @@ use super::super::error::ApiError;
 use super::super::extract::{Json, Name, NoBody, NoQuery, Query};
 use super::super::idempotency::Requester;
 use super::super::object_request::Update;
-use super::super::openapi::{About, Routes, answers};
+use super::super::openapi::{About, Routes, answers, creates};
 use super::super::response::json;
 use super::super::service::{Api, Decision};
 use super::super::time_limit::TimeLimit;
@@ -89,7 +91,18 @@ pub(super) fn routes(routes: Routes) -> Routes {
             queues("restoreBackup", "Creates a VM from a backup.").fails(TARGET_ERRORS),
         )
         .note("The VM gets a new ID. It keeps its MAC addresses, its published ports and its UUID unless it gets another name or they are in use. The notes of the job name everything that differs.")
-        .fails(&[SnapshotNewer, Unschedulable])
+        .fails(&[SnapshotNewer, Unschedulable, ErrorCode::FeatureLevel])
+        .post(
+            &path("volumes"),
+            create_volume,
+            creates::<godwit_proto::api::Volume>(
+                "createBackupVolume",
+                "Creates a read-only volume that shows a disk in a backup.",
+            )
+            .fails(TARGET_ERRORS),
+        )
+        .note("The volume takes no space. The node of the VM that it is attached to fetches blocks from the target when the guest reads them.")
+        .fails(&[SnapshotNewer, ErrorCode::FeatureLevel])
         .post(
             &path("verify"),
             verify,
@@ -329,6 +342,7 @@ async fn files(
     let search = FileSearch {
         query,
         disks: definition.disks,
+        lost: Vec::new(),
     };
     let stream = api
         .cluster
@@ -371,6 +385,46 @@ async fn boot_test(
         })))
     })
     .await
+}
+
+async fn create_volume(
+    api: Api,
+    time: TimeLimit,
+    Update(name, asked, request): Update<CreateBackupVolume>,
+) -> Result<Response, ApiError> {
+    let (target, definition) = describe(&api, &time, &name, &request.backup).await?;
+    let id_of = |disk: &DiskDefinition| disk.file.trim_end_matches(".raw").to_owned();
+    let mut disks = definition.disks.iter();
+    let disk = disks.find(|disk| request.disk.as_ref().is_none_or(|id| *id == id_of(disk)));
+    let disk = disk.ok_or_else(|| {
+        let ids = Vec::from_iter(definition.disks.iter().map(id_of)).join(", ");
+        CodedError::new(NotFound, "the backup has no such disk")
+            .with_fix(format!("choose one of: {ids}"))
+    })?;
+    let (id, name) = (
+        VolumeId::from_bytes(random::id()?),
+        api.access.new_name(&request.name)?,
+    );
+    let create = |state: &Scoped<'_>| {
+        let new = NewBackupVolume {
+            id,
+            name: name.clone(),
+            pool: state.resolve::<Pool>(&request.pool)?.id,
+            size_bytes: disk.size_bytes,
+            disk: BackupDisk {
+                target,
+                backup: request.backup.clone(),
+                file: disk.file.clone(),
+            },
+        };
+        Ok(Decision::again(Command::Resource(
+            ResourceCommand::CreateBackupVolume(Box::new(new)),
+        )))
+    };
+    let applied = api.commit(&asked, 0, create).await?;
+    Ok(api
+        .written_object::<Volume>(StatusCode::CREATED, applied)
+        .await)
 }
 
 async fn restore(

@@ -205,7 +205,19 @@ async fn remove_device(
     let asked = requester.request(&request);
     api.change_object::<Guest>(&asked, |state| {
         let mut edit = Edit::of(state, &name)?;
-        check_removable(edit.guest, &request.id, query.force)?;
+        // No VM depends on the disk of a backup, even if it has no other.
+        let disk = edit
+            .guest
+            .template
+            .volumes
+            .iter()
+            .find(|disk| disk.id == request.id);
+        if disk
+            .and_then(|disk| state.volume(disk.volume)?.backup.as_ref())
+            .is_none()
+        {
+            check_removable(edit.guest, &request.id, query.force)?;
+        }
         // If the removal is pending already, this asks the guest again.
         edit.wanted.volumes.retain(|disk| disk.id != request.id);
         edit.wanted.networks.retain(|nic| nic.id != request.id);

@@ -37,6 +37,7 @@ mod rules;
 mod security_groups;
 mod settings;
 mod snapshots;
+mod space;
 pub(super) mod standby;
 mod upgrade;
 pub(super) mod usage;
@@ -51,6 +52,7 @@ pub(super) fn of_resources(routes: Routes) -> Routes {
         image_pulls::routes,
         resources::routes,
         pool_options::routes,
+        space::routes,
         volume_size::routes,
         super::dry_run::routes,
         replicas::routes,

@@ -19,7 +19,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
             set_options,
             changes::<api::Pool>(
                 "setPoolOptions",
-                "Grows a file-backed pool, or sets direct I/O for a local pool.",
+                "Grows a file-backed pool, or sets direct I/O or verified reads for a local pool.",
             ),
         )
         .note("The nodes grow the pool afterwards, and report the outcome in its `status`.")
@@ -34,13 +34,14 @@ pub(super) fn creation(
     let options = PoolOptions {
         size_bytes: request.size_bytes,
         direct_io: request.direct_io,
+        verify_reads: request.verify_reads,
     };
     if options == PoolOptions::default() {
         return Ok(None);
     }
     if request.kind != PoolKind::Local {
         return Err(ApiError::invalid(
-            "only a local pool has a size or a choice of direct I/O",
+            "only a local pool has a size, a choice of direct I/O, or verified reads",
         ));
     }
     // Checked here too, because an unused default pool is deleted before the command is applied.
@@ -66,6 +67,7 @@ async fn set_options(
         let set = PoolChange::Set {
             size_bytes: request.size_bytes,
             direct_io: request.direct_io,
+            verify_reads: request.verify_reads,
         };
         let command = ResourceCommand::ChangePool(state.resolve::<Pool>(&name)?.id, Box::new(set));
         Ok(Decision::again(Command::Resource(command)))

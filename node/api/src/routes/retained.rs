@@ -36,6 +36,7 @@ impl Collection for RetainedCopy {
                 _ => None,
             },
             deleting: self.phase == RetentionPhase::Deleting,
+            damaged: self.damage.is_some(),
         }
     }
 }

@@ -61,6 +61,8 @@ red     viewer   GET    /v1/volumes/red%2Fdata
 red     viewer   GET    /v1/images/red%2Fbase
 red     viewer   GET    /v1/security-groups/red%2Fssh
 red     viewer   GET    /v1/snapshots/red%2Fdb.s
+red     viewer   GET    /v1/snapshots/red%2Fdb.s/usage
+red     viewer   GET    /v1/volumes/red%2Fdata/usage
 red     viewer   GET    /v1/operation-records/red%2Fsnapshot-db
 red     viewer   GET    /v1/jobs/red%2Fsnapshot-db
 red     viewer   GET    /v1/migrations/red%2Fweb
@@ -114,6 +116,7 @@ red     operator DELETE /v1/image-pulls/red%2Fnew
 red     operator POST   /v1/security-groups {"name":"red/new","rules":["icmp"]}
 red     operator PUT    /v1/security-groups/red%2Fssh {"rules":[]}
 red     operator DELETE /v1/security-groups/red%2Fssh
+red     operator POST   /v1/backup-targets/offsite/volumes {"backup":"BACKUP","disk":"disk0","name":"old-disk","pool":"shared"}
 red     operator POST   /v1/backup-targets/offsite/restore {"backup":"BACKUP","name":"new"}
 red     operator POST   /v1/backup-targets/offsite/boot-test {"backup":"BACKUP"}
 red     operator GET    /v1/backup-targets/offsite/files?backup=BACKUP&path=/
@@ -137,6 +140,7 @@ cluster viewer   GET    /v1/migrations/red%2Fweb/receipt
 cluster viewer   GET    /v1/nodes/a/drain
 cluster viewer   GET    /v1/nodes/a/history
 cluster viewer   GET    /v1/nodes/a/restore
+cluster viewer   GET    /v1/pools/local/usage
 cluster operator GET    /v1/guests/red%2Fweb/forecast
 cluster operator POST   /v1/guests/red%2Fweb/migrate
 cluster operator POST   /v1/guests/red%2Fweb/upgrade

@@ -182,6 +182,7 @@ PUT   /v1/backup-targets/t/credentials {"access_key": "a", "secret_key": "s", "s
 POST  /v1/receivers {"name": "x", "type": "webhook", "url": "https://a.test"}
 POST  /v1/backup-schedules {"name": "n", "target": "t", "at": ["02:00"], "days": ["mon"], "keep": {"daily": 7}}
 POST  /v1/backup-targets/t/forget {"backup": "abababababababababababababababababababababababababababababababab"}
+POST  /v1/backup-targets/t/volumes {"backup": "abababababababababababababababababababababababababababababababab", "disk": "disk0", "name": "h", "pool": "p"}
 POST  /v1/backup-targets/t/restore {"backup": "abababababababababababababababababababababababababababababababab", "name": "h", "replicas": 2}
 POST  /v1/guests/g/template {"name": "i", "disk": "disk0"}
 POST  /v1/backup-targets/t/boot-test {"backup": "abababababababababababababababababababababababababababababababab", "expect": "login:", "timeout_seconds": 60}

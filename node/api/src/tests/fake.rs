@@ -245,6 +245,7 @@ impl Fake {
             replica,
             version,
             bytes: 0,
+            damage: None,
         });
     }
 

@@ -10,7 +10,7 @@ pub(in super::super) fn replication(state: &State, volume: &Volume) -> Option<ap
     let found = volume.replication.as_deref().filter(|_| !volume.erasing)?;
     let is_available = found
         .in_sync()
-        .any(|replica| replica.is_usable() && state.holds_lease(replica.node));
+        .any(|replica| state.is_replica_working(replica) && has_pool(state, replica));
     let replicas = found.replicas.iter().map(|replica| {
         let (mut status, message) = status(state, replica, is_available && !found.is_detached());
         if status == ReplicaState::Stale && replica.id == found.writer.replica {
@@ -58,6 +58,12 @@ pub(in super::super) fn replication(state: &State, volume: &Volume) -> Option<ap
     Some(document)
 }
 
+fn has_pool(state: &State, replica: &VolumeReplica) -> bool {
+    state
+        .node(replica.node)
+        .is_some_and(|node| node.pools.contains(&replica.pool))
+}
+
 /// The log keeps the progress of a resync whose source has failed, so it counts only if the volume `has_source`.
 fn status<'a>(
     state: &State,
@@ -78,6 +84,11 @@ fn status<'a>(
             (ReplicaState::Offline, message.or(Some("its node is down")))
         }
         _ if problem.is_some() => (ReplicaState::Failed, problem),
+        // Nothing checks the file of a plain volume before its next use.
+        _ if !has_pool(state, replica) => (
+            ReplicaState::Failed,
+            Some("its pool is not available on its node"),
+        ),
         SyncState::InSync if replica.is_discarded => (
             ReplicaState::InSync,
             Some("it is deleted once the other replicas are confirmed"),

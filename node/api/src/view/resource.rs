@@ -28,6 +28,7 @@ pub(in super::super) fn pool(state: &State, pool: &Pool) -> api::Pool {
         nodes: nodes(state, |node| node.pools.contains(&pool.id)),
         size_bytes: pool.options.size_bytes,
         direct_io: pool.options.direct_io,
+        verify_reads: pool.options.verify_reads,
         status: status.collect(),
     }
 }
@@ -55,6 +56,10 @@ pub(in super::super) fn volume(state: &State, volume: &Volume) -> api::Volume {
         node: volume.node.map(|node| named_node(state, node)),
         size_bytes: volume.size_bytes,
         attached: volume.attached.map(|guest| named_guest(state, guest)),
+        backup: volume.backup.as_ref().map(|disk| api::VolumeBackup {
+            backup: disk.backup.clone(),
+            disk: disk.file.trim_end_matches(".raw").into(),
+        }),
         deleting: volume.erasing,
         holder: volume.holder.map(|holder| api::ObjectName {
             kind: holder.kind().into(),

@@ -210,5 +210,9 @@ fn stored_files(lab: &Lab) -> Vec<PathBuf> {
         .into_iter()
         .map(|dir| dir.join("disk-images"));
     let entries = stores.flat_map(fs::read_dir).flatten().flatten();
-    entries.map(|entry| entry.path()).collect()
+    let names = entries.filter(|entry| {
+        let name = entry.file_name().to_string_lossy().into_owned();
+        !name.ends_with(".digests") && name != ".scrubbed"
+    });
+    names.map(|entry| entry.path()).collect()
 }

@@ -166,7 +166,7 @@ fn used_pools(state: &State, node: NodeId) -> BTreeSet<PoolId> {
         .flat_map(|guest| &guest.template.volumes);
     let shared = disks
         .filter_map(|disk| state.volume(disk.volume))
-        .filter(|volume| volume.node.is_none());
+        .filter(|volume| volume.node.is_none() && volume.backup.is_none());
     let volumes = state
         .volumes_on(node)
         .filter(|volume| !volume.erasing)

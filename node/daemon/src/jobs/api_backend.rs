@@ -5,11 +5,12 @@ use std::time::Duration;
 use godwit_api::{Backups, BoxFuture, Stream};
 use godwit_backup::{Id, S3Credentials};
 use godwit_proto::api::{
-    BackupList, CreateBackupTarget, FileSearch, GuestAgent, JobProgress, VmDefinition,
+    BackupList, CreateBackupTarget, DataUsage, FileSearch, GuestAgent, JobProgress, PoolUsage,
+    VmDefinition,
 };
 use godwit_proto::cluster::TargetAccess;
 use godwit_proto::codes::CodedError;
-use godwit_proto::id::{GuestId, JobId, NodeId, TargetId, VolumeId};
+use godwit_proto::id::{GuestId, JobId, NodeId, PoolId, TargetId, VolumeId};
 use godwit_proto::peer::{DataRequest, PeerRequest};
 
 use super::protocol::Order;
@@ -108,6 +109,24 @@ impl Backups for ApiBackend {
                 true => jobs.guest_agent(guest).await,
                 false => jobs.ask(node, DataRequest::GuestAgent(guest)).await,
             }
+        })
+    }
+
+    fn pool_usage(&self, node: NodeId, pool: PoolId) -> BoxFuture<'_, Option<PoolUsage>> {
+        let jobs = &self.0.jobs;
+        Box::pin(jobs.measure(
+            node,
+            jobs.own_pool_usage(pool),
+            DataRequest::PoolUsage(pool),
+        ))
+    }
+
+    fn data_usage(&self, node: NodeId, volumes: Vec<VolumeId>) -> BoxFuture<'_, Option<DataUsage>> {
+        let jobs = &self.0.jobs;
+        Box::pin(async move {
+            let request = DataRequest::DataUsage(volumes.clone());
+            jobs.measure(node, jobs.own_data_usage(&volumes), request)
+                .await
         })
     }
 

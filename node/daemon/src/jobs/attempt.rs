@@ -126,7 +126,10 @@ impl Jobs {
         let mut clones = self.plan_clones(job).await;
         let mut worker = Worker::start(self, &order).await?;
         let mut outcome: Outcome = loop {
-            match timeout(limit, worker.receive()).await.map_err(stalled)?? {
+            match timeout(limit, worker.receive_repairing(self))
+                .await
+                .map_err(stalled)??
+            {
                 Report::Progress(progress) => drop(self.active().insert(job.id, progress)),
                 Report::Question(Question::ChangesSince(point)) => {
                     worker.send(&self.changes_since(job, &point).await).await?;
@@ -210,6 +213,7 @@ impl Jobs {
                 Report::Question(Question::ShareBlocks) => {
                     worker.send(&self.share_blocks(&mut clones).await).await?;
                 }
+                Report::Question(Question::Intact { .. } | Question::Mismatch { .. }) => {}
                 Report::Done(outcome) => {
                     break serde_json::from_value(outcome).map_err(other_error)?;
                 }

@@ -15,6 +15,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use godwit_control_plane::state::{ClonePlan, State};
+use godwit_digests::{EMPTY, REGION_BYTES, Table};
+use godwit_proto::api::JobProgress;
 use godwit_proto::cluster::{Job, ObjectRef, Pool, Volume};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{NodeId, VolumeId};
@@ -22,7 +24,7 @@ use godwit_proto::peer::{CloneRequest, CloneStep, DataRequest};
 use tokio::task::{JoinSet, block_in_place};
 use tokio::time::timeout;
 
-use super::protocol::{Order, Outcome, SLOW_COPY_BYTES};
+use super::protocol::{CopyPurpose, Order, Outcome, SLOW_COPY_BYTES};
 use super::{Jobs, other_error, printable};
 use crate::threads::run_blocking;
 
@@ -34,6 +36,10 @@ const LEARN_TIMEOUT: Duration = Duration::from_secs(2);
 const SHARE_TIMEOUT: Duration = Duration::from_mins(10);
 /// The size of a request with data. The log shares its connection.
 const BATCH_BYTES: u64 = 256 << 10;
+
+/// The most regions that a node checks for one request: with data, which a slow disk reads in a few seconds, and in all.
+const VERIFIED_DATA_REGIONS: usize = 8;
+const VERIFIED_REGIONS: usize = 4096;
 
 /// The clones of one attempt.
 #[derive(Default)]
@@ -121,7 +127,10 @@ impl Jobs {
         outcome: &mut Outcome,
         clones: &mut Clones,
     ) {
-        let Order::Copy { outputs, .. } = order else {
+        let Order::Copy {
+            outputs, purpose, ..
+        } = order
+        else {
             return;
         };
         for plan in std::mem::take(&mut clones.plans) {
@@ -135,9 +144,14 @@ impl Jobs {
                 {
                     return Err(doubt("the VM's replicas have changed meanwhile"));
                 }
-                let file = block_in_place(|| outputs[plan.disk].file.open(false));
-                self.send_ranges(&plan, &file.map_err(other_error)?, ranges)
-                    .await?;
+                let output = &outputs[plan.disk].file;
+                let file = block_in_place(|| output.open(false)).map_err(other_error)?;
+                self.send_ranges(&plan, &file, ranges).await?;
+                // Only a clone that a VM will read is verified, so that a snapshot takes no longer for a larger disk.
+                if *purpose != CopyPurpose::Snapshot {
+                    let table = block_in_place(|| output.read_digests(&file));
+                    self.verify_clone(job, &plan, &table).await?;
+                }
                 self.send_step(&plan, CloneStep::Finish).await.map(drop)
             };
             let result = finish.await;
@@ -154,6 +168,37 @@ impl Jobs {
             let note = format!("node {name} could not clone its replica: {reason}");
             outcome.result.notes.push(note);
         }
+    }
+
+    async fn verify_clone(
+        &self,
+        job: &Job,
+        plan: &ClonePlan,
+        table: &Table,
+    ) -> Result<(), CodedError> {
+        let mut left =
+            &Vec::from_iter(table.regions().map(|region| (region, table.of(region))))[..];
+        while let Some((first, _)) = left.first() {
+            let progress = JobProgress {
+                step: "verifying the other replicas".into(),
+                done_bytes: first * REGION_BYTES,
+                total_bytes: table.0.len() as u64 * REGION_BYTES,
+            };
+            self.active().insert(job.id, progress);
+            let mut with_data =
+                (0..left.len().min(VERIFIED_REGIONS)).filter(|index| left[*index].1 != EMPTY);
+            let count = with_data
+                .nth(VERIFIED_DATA_REGIONS)
+                .unwrap_or(left.len().min(VERIFIED_REGIONS));
+            if let Some(offset) = self
+                .send_step(plan, CloneStep::Verify(left[..count].to_vec()))
+                .await?
+            {
+                return Err(doubt(&format!("it is damaged near offset {offset}")));
+            }
+            left = &left[count..];
+        }
+        Ok(())
     }
 
     async fn send_ranges(
@@ -202,7 +247,11 @@ impl Jobs {
             .log
             .with_state(|state| source_of_clone(state, volume, from, self.me))
             .ok_or_else(|| doubt("it has no current replica for this job"))?;
-        let jobs = self.clone();
+        let (jobs, source_id, is_check) = (
+            self.clone(),
+            source.id,
+            matches!(step, CloneStep::Verify(_)),
+        );
         let take_step = move || match step {
             CloneStep::Share(offset) => {
                 if is_first {
@@ -216,8 +265,13 @@ impl Jobs {
                 jobs.storage.restore_in_clone(volume, &parts).map(|()| None)
             }
             CloneStep::Finish => jobs.storage.finish_clone(volume).map(|()| None),
+            CloneStep::Verify(digests) => jobs.storage.verify_clone(volume, &digests),
         };
-        run_blocking(take_step).await?.map_err(other_error)
+        let result = run_blocking(take_step).await?.map_err(other_error)?;
+        if let Some(offset) = result.filter(|_| is_check) {
+            self.report_mismatch(source_id, offset, 0).await;
+        }
+        Ok(result)
     }
 
     async fn drop_clone_after_job(self: Arc<Self>, volume: VolumeId) {

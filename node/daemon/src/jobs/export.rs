@@ -70,17 +70,17 @@ impl Jobs {
 
     /// Streams the output of an [`Order::Files`].
     pub(super) async fn export_files(
-        &self,
+        self: &Arc<Self>,
         order: &Order,
         is_member: bool,
     ) -> Result<DuplexStream, CodedError> {
         let permit = self.permit()?;
         let worker = Worker::start(self, order).await?;
-        let (own, other) = duplex(BUFFER_BYTES);
+        let (jobs, (own, other)) = (self.clone(), duplex(BUFFER_BYTES));
         tokio::spawn(async move {
             let ((mut from_client, mut own), mut ignored) = (split(own), sink());
             let relayed = tokio::select! {
-                relayed = relay::<Option<Failure>>(worker, &mut own) => relayed,
+                relayed = relay::<Option<Failure>>(&jobs, worker, &mut own) => relayed,
                 _ = copy(&mut from_client, &mut ignored) => return,
             };
             let result = match relayed {
@@ -108,7 +108,7 @@ impl Jobs {
         volume: VolumeId,
         source: &VolumeSource,
     ) -> Result<u64, CodedError> {
-        let (outcome, copied) = relay::<Outcome>(worker, to).await?;
+        let (outcome, copied) = relay::<Outcome>(self, worker, to).await?;
         copied.map_err(other_error)?;
         let size = outcome.sizes.first().copied().unwrap_or_default();
         if source.guest.as_ref().is_none_or(|(_, vm)| !vm.is_running) {
@@ -135,6 +135,7 @@ fn last_part(passed: Result<u64, CodedError>) -> Vec<u8> {
 
 /// Copies a worker's output. Returns its result, which may explain why the copy has failed, and that of the copy.
 async fn relay<T: DeserializeOwned>(
+    jobs: &Jobs,
     mut worker: Worker,
     to: &mut WriteHalf<DuplexStream>,
 ) -> Result<(T, std::io::Result<()>), CodedError> {
@@ -145,7 +146,7 @@ async fn relay<T: DeserializeOwned>(
     let (copied, outcome) = tokio::join!(
         // Closing the pipe ends the worker.
         async move { copy_parts(&mut output, to).await },
-        worker.result::<T>()
+        worker.result::<T>(jobs)
     );
     Ok((outcome?, copied))
 }

@@ -11,6 +11,7 @@
 //! only the pages that the clones on other nodes lack.
 
 mod api_backend;
+mod attach;
 mod attempt;
 mod boot_test;
 pub(crate) mod changes;
@@ -23,9 +24,11 @@ mod protocol;
 mod rbd_clones;
 mod rbd_outputs;
 mod redundancy;
+mod repair;
 mod requests;
 mod sources;
 mod targets;
+mod usage;
 pub mod worker;
 mod worker_process;
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
+use godwit_control_plane::state::State;
 use godwit_proto::api::{Named, PoolRoom};
 use godwit_proto::cluster::{
     BackupSchedule, BackupTarget, Job, JobSource, PlannedVolume, PoolKind, Project, Task,
@@ -18,7 +19,7 @@ use tokio::task::block_in_place;
 
 use super::Jobs;
 use super::attempt::{interrupted, tracking_of};
-use super::protocol::{BackupOrder, Disks, Identity, JobError, Order, Output, Retain};
+use super::protocol::{BackupOrder, CopyPurpose, Disks, Identity, JobError, Order, Output, Retain};
 use crate::threads::run_blocking;
 
 /// The directory of a job or an export, and the RBD images that are attached in it.
@@ -71,7 +72,11 @@ impl Jobs {
                     disks: self.disks_of(job, workspace).await?,
                     outputs,
                     identity,
-                    is_rollback: matches!(job.task, Task::Rollback { .. }),
+                    purpose: match job.task {
+                        Task::Snapshot { .. } => CopyPurpose::Snapshot,
+                        Task::Rollback { .. } => CopyPurpose::Rollback,
+                        _ => CopyPurpose::Clone,
+                    },
                 }
             }
             Task::Backup {
@@ -107,7 +112,7 @@ impl Jobs {
                         definition: godwit_api::definition(
                             state,
                             state.guest(*guest)?,
-                            &job.source.as_ref()?.template,
+                            &state.without_backup_disks(&job.source.as_ref()?.template),
                         ),
                         chain: tracking_of(state, Some(*guest))
                             .map(|tracking| tracking.chain.to_string()),
@@ -129,6 +134,7 @@ impl Jobs {
                     self.access(restored.target).await?,
                     parse(restored.backup)?,
                     files.zip(outputs).collect(),
+                    matches!(&job.task, Task::Restore { details: Some(details), .. } if details.skips_damage),
                 )
             }
             Task::Template { disk, .. } => {
@@ -245,6 +251,11 @@ impl Jobs {
             .log
             .with_state(|state| state.object::<VmSnapshot>(job.task.snapshot()?).cloned())
             .ok_or_else(vanished)?;
+        if let (Task::Rollback { start: true, .. }, Some(memory)) = (&job.task, snapshot.memory)
+            && let Ok(file) = self.volume_file(memory, JobAccess::Read, workspace).await
+        {
+            self.verify_memory(file).await?;
+        }
         let disks = snapshot.template.volumes.into_iter();
         let disks = disks.map(|disk| (disk.id, disk.volume)).collect();
         Ok(self.disks(disks, JobAccess::Read, workspace).await?)
@@ -314,8 +325,21 @@ impl Jobs {
             Some((state.pool(pool)?.clone(), volume.clone()))
         });
         let (pool, volume) = found.ok_or_else(vanished)?;
+        if volume.backup.is_some() {
+            // No job reads it, but a capture has all disks of its VM.
+            let file = VolumeFile {
+                path: workspace.dir.path().join(id.to_string()),
+                is_rbd: false,
+                is_shared: true,
+                is_blank: true,
+                size_bytes: volume.size_bytes,
+                digests: None,
+            };
+            return Ok(file);
+        }
         let (storage, dir) = (self.storage.clone(), workspace.dir.path().to_owned());
-        let (file, attachment) = if pool.rbd.is_some() && matches!(access, JobAccess::Create(_)) {
+        let (mut file, attachment) = if pool.rbd.is_some() && matches!(access, JobAccess::Create(_))
+        {
             self.create_rbd_output(pool, id, move |storage, pool| {
                 storage.volume_file(pool, &volume, access, &dir)
             })
@@ -324,6 +348,8 @@ impl Jobs {
             run_blocking(move || storage.volume_file(&pool, &volume, access, &dir)).await??
         };
         workspace.attachments.extend(attachment);
+        file.digests
+            .take_if(|_| !self.log.with_state(State::has_level_5));
         Ok(file)
     }
 

@@ -10,6 +10,7 @@ use godwit_guest::guest_process::changes::Changes;
 use godwit_guest::guest_process::client::ClientError;
 use godwit_proto::api::{Failure, FileSearch, JobProgress, VmDefinition};
 use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::id::VolumeId;
 use godwit_storage::VolumeFile;
 use serde::{Deserialize, Serialize};
 
@@ -34,7 +35,11 @@ pub(super) enum Order {
     RepairKeys(Access, String),
     /// The result of this and the following orders is an [`Outcome`].
     Backup(Access, Disks, Box<BackupOrder>),
-    Restore(Access, Id, Vec<(String, Output)>),
+    /// With the file of each output, and whether to continue past damage.
+    Restore(Access, Id, Vec<(String, Output)>, bool),
+    /// Serve a file of a backup on the FUSE device that is standard output, until its last user has closed it. Without access, all
+    /// reads fail. The result comes first, and the worker outlives the daemon.
+    Present(Option<Access>, Id, String, u64),
     Verify {
         access: Access,
         vm: Option<String>,
@@ -55,13 +60,22 @@ pub(super) enum Order {
         disks: Disks,
         outputs: Vec<Output>,
         identity: Option<Identity>,
-        /// Whether the outputs replace the disks of a VM, which may free space.
-        is_rollback: bool,
+        purpose: CopyPurpose,
     },
     /// Write the disk with this index to standard output.
     Export(Disks, usize),
     /// Copy the disk with this index to the file of an image, and inspect that.
     Template(Disks, usize, VolumeFile),
+}
+
+/// What the outputs of an [`Order::Copy`] are for.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum CopyPurpose {
+    /// No VM reads them, so shared blocks are verified only when they are copied again.
+    Snapshot,
+    /// They replace the disks of a VM, which may free space.
+    Rollback,
+    Clone,
 }
 
 /// How to open a repository.
@@ -99,7 +113,7 @@ pub(super) struct Identity {
     pub(super) hostname: String,
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub(super) struct BackupOrder {
     pub(super) vm_id: String,
     pub(super) project_id: Option<String>,
@@ -115,7 +129,7 @@ pub(super) struct BackupOrder {
 }
 
 /// The schedule of a backup.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Retain {
     pub(super) id: String,
     pub(super) name: String,
@@ -165,6 +179,18 @@ pub(super) enum Question {
     },
     /// Delete retained copies until this much fits. The answer is empty.
     Reclaim { file_system: u64, needed_bytes: u64 },
+    /// A region fails its digest. The answer is an `Option` of its content from another replica, in Base64.
+    Intact {
+        volume: VolumeId,
+        region: u64,
+        digest: u64,
+    },
+    /// Record a mismatch, and the size of the regions that no replica has intact. The answer is the volume's name.
+    Mismatch {
+        volume: VolumeId,
+        offset: u64,
+        lost_bytes: u64,
+    },
 }
 
 /// Where to find all writes since a backup.
@@ -231,6 +257,13 @@ impl From<io::Error> for JobError {
 impl From<godwit_backup::Error> for JobError {
     fn from(error: godwit_backup::Error) -> Self {
         use godwit_backup::Error;
+        if let Error::Disk(cause) = &error
+            && let Some(coded) = cause
+                .get_ref()
+                .and_then(|inner| inner.downcast_ref::<CodedError>())
+        {
+            return coded.clone().into();
+        }
         if let Error::Disk(cause) = &error
             && cause.kind() == io::ErrorKind::ConnectionAborted
         {

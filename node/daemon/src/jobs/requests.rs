@@ -48,6 +48,14 @@ impl Jobs {
             DataRequest::ReceiverKey(id) => json!(self.notifier.send_key(from, id).await),
             DataRequest::QuorumAlert(id) => json!(self.notifier.own_alerts.has_no_quorum(id)),
             DataRequest::Notify(request) => json!(self.notifier.send_for_peer(&request).await),
+            DataRequest::PoolUsage(pool) => json!(self.own_pool_usage(pool).await?),
+            DataRequest::DataUsage(volumes) => json!(self.own_data_usage(&volumes).await?),
+            DataRequest::Region(volume, region) => {
+                return self
+                    .send_region(from, volume, region)
+                    .await
+                    .map(Reply::Stream);
+            }
             DataRequest::Audit(query) => json!(self.audit.answer(&query).await?),
             DataRequest::Export(volume) => {
                 let is_witness = |state: &State| state.node(from).is_none_or(Node::is_witness);

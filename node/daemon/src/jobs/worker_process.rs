@@ -2,6 +2,7 @@
 
 use std::io::ErrorKind;
 use std::os::fd::OwnedFd;
+use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -31,20 +32,36 @@ pub(super) struct Worker {
 
 impl Worker {
     pub(super) async fn start(jobs: &Jobs, order: &Order) -> Result<Self, CodedError> {
+        let output = match order {
+            Order::Export(..) | Order::Files(..) => Stdio::piped(),
+            _ => Stdio::null(),
+        };
+        Self::start_with(jobs, order, output).await
+    }
+
+    pub(super) async fn start_with(
+        jobs: &Jobs,
+        order: &Order,
+        output: Stdio,
+    ) -> Result<Self, CodedError> {
         let (own, other) = std::os::unix::net::UnixStream::pair().map_err(other_error)?;
         // The daemon's own version, even after an upgrade has replaced the file.
         let mut command = Command::new("/proc/self/exe");
-        command.arg("job-worker").stdin(OwnedFd::from(other));
-        command.stdout(if matches!(order, Order::Export(..) | Order::Files(..)) {
-            Stdio::piped()
-        } else {
-            Stdio::null()
-        });
+        command
+            .arg("job-worker")
+            .stdin(OwnedFd::from(other))
+            .stdout(output);
+        if matches!(order, Order::Present(..)) {
+            // It outlives the daemon, and so must not get the signals of its terminal.
+            command.process_group(0);
+        }
         let control = own
             .set_nonblocking(true)
             .and_then(|()| UnixStream::from_std(own))
             .map_err(other_error)?;
         let child = command.spawn().map_err(other_error)?;
+        // The worker's exit must close its output.
+        drop(command);
         block_in_place(|| jobs.guests.confine_worker(child.id()));
         let mut worker = Self {
             control: BufReader::new(control),
@@ -53,6 +70,13 @@ impl Worker {
         };
         worker.send(order).await?;
         Ok(worker)
+    }
+
+    /// Lets the process run until it exits by itself.
+    pub(super) fn detach(mut self) {
+        if let Some(child) = self.child.take() {
+            reap(child, self.guests.clone(), None);
+        }
     }
 
     pub(super) fn take_output(&mut self) -> Option<OwnedFd> {
@@ -97,10 +121,38 @@ impl Worker {
         }
     }
 
-    /// The result of an order that is not part of a job.
-    pub(super) async fn result<T: DeserializeOwned>(&mut self) -> Result<T, CodedError> {
+    /// As [`Self::receive`], but answers the questions about damaged volumes.
+    pub(super) async fn receive_repairing(&mut self, jobs: &Jobs) -> Result<Report, JobError> {
         loop {
             match self.receive().await? {
+                Report::Question(Question::Intact {
+                    volume,
+                    region,
+                    digest,
+                }) => {
+                    self.send(&jobs.fetch_intact(volume, region, digest).await)
+                        .await?;
+                }
+                Report::Question(Question::Mismatch {
+                    volume,
+                    offset,
+                    lost_bytes,
+                }) => {
+                    jobs.report_mismatch(volume, offset, lost_bytes).await;
+                    self.send(&jobs.volume_name(volume)).await?;
+                }
+                report => return Ok(report),
+            }
+        }
+    }
+
+    /// The result of an order that is not part of a job.
+    pub(super) async fn result<T: DeserializeOwned>(
+        &mut self,
+        jobs: &Jobs,
+    ) -> Result<T, CodedError> {
+        loop {
+            match self.receive_repairing(jobs).await? {
                 Report::Done(value) => return serde_json::from_value(value).map_err(other_error),
                 // The order has the credentials that it is meant to use.
                 Report::Question(Question::Location) => self.send(&None::<()>).await?,
@@ -112,21 +164,31 @@ impl Worker {
 
 impl Drop for Worker {
     fn drop(&mut self) {
-        let (Some(mut child), guests) = (self.child.take(), self.guests.clone()) else {
-            return;
-        };
-        let reap = move || {
-            let deadline = Instant::now() + EXIT_TIMEOUT;
+        if let Some(child) = self.child.take() {
+            reap(
+                child,
+                self.guests.clone(),
+                Some(Instant::now() + EXIT_TIMEOUT),
+            );
+        }
+    }
+}
+
+/// Waits for a worker in the background, and kills it at `deadline`.
+fn reap(mut child: Child, guests: Arc<Guests>, deadline: Option<Instant>) {
+    let reap = move || {
+        if let Some(deadline) = deadline {
             while matches!(child.try_wait(), Ok(None)) && Instant::now() < deadline {
                 std::thread::sleep(Duration::from_millis(20));
             }
             // It has usually exited.
-            let _ = child.kill().and_then(|()| child.wait());
-            guests.release_worker(child.id());
-        };
-        if let Err(error) = std::thread::Builder::new().name("reap".into()).spawn(reap) {
-            tracing::warn!(%error, "cannot wait for a worker process");
+            let _ = child.kill();
         }
+        let _ = child.wait();
+        guests.release_worker(child.id());
+    };
+    if let Err(error) = std::thread::Builder::new().name("reap".into()).spawn(reap) {
+        tracing::warn!(%error, "cannot wait for a worker process");
     }
 }
 
@@ -142,7 +204,7 @@ impl Jobs {
     pub(super) async fn query<T: DeserializeOwned>(&self, order: &Order) -> Result<T, CodedError> {
         let _permit = self.permit()?;
         let mut worker = Worker::start(self, order).await?;
-        tokio::time::timeout(REQUEST_TIMEOUT, worker.result())
+        tokio::time::timeout(REQUEST_TIMEOUT, worker.result(self))
             .await
             .unwrap_or_else(|_| {
                 Err(

@@ -142,12 +142,18 @@ pub(crate) fn check(from: NodeId, command: &Command, state: &State) -> Result<()
 fn reporter(state: &State, command: &ReplicaCommand) -> Result<Option<NodeId>, CodedError> {
     let replication = state
         .volume(command.volume)
-        .and_then(|volume| volume.mirrored());
+        .and_then(|volume| match command.change {
+            // Only that concerns the file of a plain volume.
+            ReplicaChange::Mismatch { .. } => volume.replication.as_deref(),
+            _ => volume.mirrored(),
+        });
     let id = match &command.change {
         ReplicaChange::Adopt(node, _) => return Ok(Some(*node)),
         ReplicaChange::Available(id, _)
         | ReplicaChange::Unavailable(id, _)
         | ReplicaChange::Confirm(id, _)
+        | ReplicaChange::Mismatch { replica: id, .. }
+        | ReplicaChange::Yield(id, _)
         | ReplicaChange::Erased(id) => Some(*id),
         ReplicaChange::Report(term, _) => replication
             .and_then(|found| found.writers().find(|writer| writer.term == *term))

@@ -129,7 +129,13 @@ impl Worker<'_> {
                 DataRequest::Changes { guest, .. } => {
                     self.tasks().any(|task| task.guest() == Some(*guest))
                 }
+                DataRequest::Region(volume, _) => self
+                    .state
+                    .volume(*volume)
+                    .is_some_and(|volume| volume.current_nodes().any(|node| node == self.id)),
                 DataRequest::GuestAgent(_)
+                | DataRequest::PoolUsage(_)
+                | DataRequest::DataUsage(_)
                 | DataRequest::Export(_)
                 | DataRequest::ReceiverKey(_)
                 | DataRequest::QuorumAlert(_)
@@ -198,6 +204,8 @@ impl Worker<'_> {
                     | ReplicaChange::Unavailable(..)
                     | ReplicaChange::Confirm(..)
                     | ReplicaChange::Erased(_)
+                    | ReplicaChange::Mismatch { .. }
+                    | ReplicaChange::Yield(..)
                     | ReplicaChange::Report(..)
             ),
             Command::Backup(BackupCommand::BeginJob(_, node)) => *node == self.id,
@@ -218,7 +226,10 @@ impl Worker<'_> {
             Command::Resource(ResourceCommand::EndGrowth(report)) => report.node == self.id,
             Command::Resource(ResourceCommand::ChangeRetained(_, change)) => matches!(
                 **change,
-                RetentionChange::Expire | RetentionChange::Restored | RetentionChange::Gone
+                RetentionChange::Expire
+                    | RetentionChange::Restored
+                    | RetentionChange::Gone
+                    | RetentionChange::Damaged(_)
             ),
             // The node has removed the file of a volume that a user has deleted.
             Command::Resource(ResourceCommand::DeleteVolume { id }) => {

@@ -9,6 +9,7 @@ pub(crate) mod pools;
 pub(crate) mod rbd;
 pub(crate) mod replicas;
 pub(crate) mod retention;
+pub(crate) mod scrub;
 pub(crate) mod space_guard;
 mod transfer;
 pub(crate) mod volume_gc;

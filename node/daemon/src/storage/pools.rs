@@ -138,11 +138,13 @@ impl Pools {
         });
         let measured = async {
             let measuring = self.measuring.clone().lock_owned().await;
-            let storage = self.storage.clone();
+            let (storage, replica) = (self.storage.clone(), self.replica.clone());
             let measure = move || {
                 // The thread holds the lock, because it outlives the timeout.
                 let _measuring = measuring;
-                storage.measure_pools(&local, &expendable)
+                let may_yield =
+                    |volume| replica.with_state(|state| Storage::saved_blocks_yield(state, volume));
+                storage.measure_pools(&local, &expendable, &may_yield)
             };
             spawn_blocking(measure).await.ok()
         };

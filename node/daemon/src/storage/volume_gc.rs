@@ -104,6 +104,7 @@ fn to_erase(state: &State, me: NodeId) -> BTreeMap<PoolId, Vec<(VolumeId, bool)>
         .filter(|volume| volume.erasing && !has_copies(volume));
     let own = volumes.filter_map(|volume| {
         let (eraser, has_file) = match volume.node {
+            _ if volume.backup.is_some() => (state.leader()?, false),
             Some(node) if state.node(node).is_none() => (state.leader()?, false),
             Some(node) => (node, true),
             None => (state.node_with_pool(volume.pool)?, true),

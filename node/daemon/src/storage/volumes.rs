@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use godwit_control_plane::agent::Launch;
@@ -21,6 +21,7 @@ use tokio::task::spawn_blocking;
 
 use crate::consensus::cluster_log::ClusterLog;
 use crate::host::poll::next_poll;
+use crate::jobs::Jobs;
 use crate::jobs::changes::ChangeRecords;
 use crate::storage::pools::Pools;
 
@@ -56,6 +57,8 @@ pub(crate) struct Volumes {
     pub(crate) log: Arc<ClusterLog>,
     pub(crate) storage: Arc<Storage>,
     pub(crate) changes: ChangeRecords,
+    /// They present the disks of backups, and are created later.
+    pub(crate) jobs: OnceLock<Weak<Jobs>>,
 }
 
 impl StateReader for ClusterLog {
@@ -76,7 +79,7 @@ impl Volumes {
         Box::new(move |launch, dir, check_wanted| {
             let disks = launch.machine.disks.iter();
             let disks: Vec<_> = disks
-                .filter(|disk| migration.is_none() || !disk.shared || disk.is_rbd())
+                .filter(|disk| migration.is_none() || !disk.shared || disk.is_presented())
                 .collect();
             // An older state may lack the security groups of a NIC.
             if !disks.is_empty() || !launch.machine.nets.is_empty() {
@@ -86,6 +89,10 @@ impl Volumes {
             let mut local = BTreeMap::new();
             let mut attachments = Vec::new();
             for disk in disks {
+                if disk.is_backup() {
+                    attachments.push(runtime.block_on(volumes.present(disk, dir, false))?);
+                    continue;
+                }
                 if disk.is_rbd() {
                     // Attaching can take long, and fences the previous writer.
                     check_wanted()?;
@@ -141,9 +148,7 @@ impl Volumes {
                 let pool = volumes
                     .log
                     .with_state(|state| state.pool(state.volume(disk.volume)?.pool).cloned());
-                if let Some(pool) =
-                    pool.filter(|pool| volumes.storage.check_resync_space(pool).is_err())
-                {
+                if let Some(pool) = pool.filter(|pool| volumes.storage.is_in_reserve(pool)) {
                     let text = format!("pool {} has no space for an undo log", pool.meta.name);
                     return Err(CodedError::new(ErrorCode::Disk, text)
                         .with_fix("free space on the standby's node"));
@@ -282,6 +287,23 @@ impl Volumes {
         let has_replicas = self.has_replicas(volume);
         self.storage.prepare_boot(&*self.log, volume, epoch)?;
         Ok(has_replicas)
+    }
+
+    /// See [`Jobs::present`].
+    pub(crate) async fn present(
+        &self,
+        disk: &godwit_proto::cluster::MachineDisk,
+        dir: &Path,
+        must_work: bool,
+    ) -> Result<Attachment, CodedError> {
+        let jobs = self.jobs.get().and_then(Weak::upgrade);
+        let jobs = jobs.ok_or_else(|| {
+            CodedError::new(
+                ErrorCode::NodeNotReady,
+                "the daemon is starting or stopping",
+            )
+        })?;
+        jobs.present(disk, dir, must_work).await
     }
 
     fn has_replicas(&self, volume: VolumeId) -> bool {

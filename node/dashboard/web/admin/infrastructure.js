@@ -19,22 +19,23 @@ const POOL_KINDS = { file: 'File on each node', local: 'Directory on each node',
 const SIZE = field('size_bytes', 'Size (GiB)', GIBIBYTES, { required: true, hint: 'Each node allocates a file of this size. It can grow, but not shrink.' });
 const PATH = field('path', 'Path', TEXT, { required: true, placeholder: '/srv/volumes', hint: 'The pool is available on the nodes that have this directory' });
 const DIRECT_IO = field('direct_io', 'Disk I/O', oneOf([false, 'Buffered'], [true, 'Direct']), { hint: 'Direct I/O bypasses the host’s page cache' });
+const VERIFY_READS = field('verify_reads', 'Guest reads', oneOf([false, 'Not verified'], [true, 'Verified']), { hint: 'Verified reads are checked against digests, and are slower' });
 const CEPH = [
   field('ceph.conf', 'Content of ceph.conf', FILE, { required: true, hint: 'It must set mon_host' }),
   field('ceph.keyring', 'Content of the keyring', FILE, { required: true, hint: 'Running VMs use a new key after a migration or restart' }),
   field('ceph.user', 'Ceph user', TEXT, { hint: 'Only if the keyring has several' }),
 ];
-const NEW_POOL = { file: [SIZE, DIRECT_IO], local: [PATH, DIRECT_IO], shared: [PATH], rbd: [field('rbd_pool', 'Pool in Ceph', TEXT, { required: true }), ...CEPH] };
-const POOL_OPTIONS = { file: [SIZE, DIRECT_IO], local: [DIRECT_IO], shared: [], rbd: CEPH };
+const NEW_POOL = { file: [SIZE, DIRECT_IO, VERIFY_READS], local: [PATH, DIRECT_IO, VERIFY_READS], shared: [PATH], rbd: [field('rbd_pool', 'Pool in Ceph', TEXT, { required: true }), ...CEPH] };
+const POOL_OPTIONS = { file: [SIZE, DIRECT_IO, VERIFY_READS], local: [DIRECT_IO, VERIFY_READS], shared: [], rbd: CEPH };
 
 /** @type {(pool: Item) => string} */
 const kindOf = (pool) => (pool.size_bytes ? 'file' : pool.kind);
 
 /** @type {(pool: Item) => string} */
-function poolFeatures({ status = [], direct_io: isDirect }) {
+function poolFeatures({ status = [], direct_io: isDirect, verify_reads: isVerified }) {
   const sharing = status.filter((one) => one.shares_blocks).map((one) => one.node.name);
   const blocks = !sharing.length ? 'no block sharing' : sharing.length < status.length ? `shares blocks on ${list(sharing)}` : 'shares blocks';
-  return [isDirect && 'direct I/O', status.length && blocks].filter(Boolean).join('; ');
+  return [isDirect && 'direct I/O', isVerified && 'verified reads', status.length && blocks].filter(Boolean).join('; ');
 }
 
 export const pools = panels({

@@ -21,6 +21,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::guest::{DiskSpec, Kernel};
 use godwit_proto::id::VolumeId;
 use godwit_proto::process::ExitReason;
+use godwit_system::emergency_space;
 use godwit_vmm::guest::{DiskMirror, DiskRoute};
 use godwit_vmm::opened::OpenedFiles;
 
@@ -418,6 +419,15 @@ impl DiskMirror for MirroredDisk {
 
     fn zero(&self, range: Range<u64>, give_up: &dyn Fn() -> bool) -> Option<io::Result<()>> {
         self.mirror.write(&Change::Zero(range), give_up)
+    }
+
+    fn verifies(&self, range: Range<u64>) -> bool {
+        self.mirror.verifies(&range)
+    }
+
+    fn may_have_space(&self) -> bool {
+        let file = self.files.find(&self.path);
+        !file.is_some_and(|file| file.is_ok_and(|file| emergency_space::is_all_that_is_free(&file)))
     }
 
     fn reread(&self, range: Range<u64>, give_up: &dyn Fn() -> bool) -> Option<io::Result<Vec<u8>>> {

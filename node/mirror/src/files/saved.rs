@@ -98,10 +98,14 @@ impl<'a> SavedBlocks<'a> {
         self.file.sync_data()
     }
 
-    fn expire(mut self, now: u64) -> io::Result<()> {
+    fn expire(self, now: u64) -> io::Result<()> {
+        self.discard_while(&|resync| now.saturating_sub(resync) > RETENTION_MILLIS)
+    }
+
+    fn discard_while(mut self, is_due: &dyn Fn(u64) -> bool) -> io::Result<()> {
         let mut end = OFFSET;
         while let Some(record) = self.next_record()?
-            && now.saturating_sub(record.resync) > RETENTION_MILLIS
+            && is_due(record.resync)
         {
             end = self.left.start;
         }
@@ -123,7 +127,7 @@ impl<'a> SavedBlocks<'a> {
         }
         if at - self.left.start > GUARANTEED_BYTES && is_short_of_space(self.file)? {
             return Err(io::Error::other(
-                "its pool is too full to save the blocks that its resync overwrites; free space, or run `godwit volume saved-blocks --discard` on its node",
+                "its pool is too full to save the blocks that its resync overwrites; free up space, or run `godwit volume discard-replica`",
             ));
         }
         self.file.write_all_at(&bytes, at).map_err(|error| {
@@ -143,7 +147,11 @@ impl LockedFiles {
             );
             resync
         });
-        let failures = self.metadata_failures();
+        let (failures, saved) = (self.metadata_failures(), SavedBlocks::new(self.metadata())?);
+        // The blocks of earlier resyncs must not keep this one from restoring the volume's redundancy.
+        if saved.remaining_bytes() > GUARANTEED_BYTES && is_short_of_space(self.metadata())? {
+            saved.discard_while(&|other| other != resync)?;
+        }
         SavedBlocks::new(self.metadata())?.append(resync, changes, self.size())?;
         self.sync_metadata_since(failures)
     }

@@ -22,7 +22,7 @@ use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
@@ -76,6 +76,7 @@ pub struct Mirror {
     host: Option<Box<dyn Host>>,
     began: Instant,
     flushed: AtomicU64,
+    verifies_reads: AtomicBool,
     completions: OwnedFd,
     /// Each direct write holds a clone.
     bypass: Arc<()>,
@@ -147,6 +148,7 @@ impl Mirror {
             host,
             began: Instant::now(),
             flushed: AtomicU64::new(0),
+            verifies_reads: AtomicBool::new(false),
             completions,
             bypass: Arc::default(),
             writeback: Writeback::default(),
@@ -241,6 +243,18 @@ impl Mirror {
         }
     }
 
+    /// Whether a read of `range` must use [`Mirror::reread`], which then checks it against its digests (DIG-08).
+    #[must_use]
+    pub fn verifies(&self, range: &Range<u64>) -> bool {
+        self.verifies_reads.load(Ordering::Relaxed)
+            && self.with(|inner, _| {
+                inner
+                    .writer
+                    .as_ref()
+                    .is_some_and(|writer| writer.has_digest(range))
+            })
+    }
+
     /// Reads up to the end of the first chunk, with a repair (REP-24) or from another replica (REP-33). `None` if it had to wait until `give_up`.
     pub fn reread(
         &self,
@@ -248,8 +262,16 @@ impl Mirror {
         give_up: &dyn Fn() -> bool,
     ) -> Option<io::Result<Vec<u8>>> {
         let chunk_end = (range.start + 1).next_multiple_of(LockedFiles::CHUNK_BYTES);
+        let part = range.start..range.end.min(chunk_end);
         let read = self.wait(give_up, |inner, now| match &mut inner.writer {
-            Some(writer) => writer.reread(range.start..range.end.min(chunk_end), now),
+            Some(writer) if self.verifies_reads.load(Ordering::Relaxed) => {
+                let read = writer.read_verified(part.clone(), now);
+                if read.is_none() {
+                    self.wake();
+                }
+                read
+            }
+            Some(writer) => writer.reread(part.clone(), now),
             None if inner.start == Start::Plain => Some(Err(io::ErrorKind::NotFound.into())),
             // The next term begins, or the VM ends.
             None => None,

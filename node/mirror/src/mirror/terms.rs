@@ -2,6 +2,7 @@
 
 use std::io;
 use std::os::unix::fs::MetadataExt;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -42,6 +43,16 @@ pub(super) fn after(timeout: Duration) -> impl Fn() -> bool {
     move || Instant::now() >= deadline
 }
 
+fn configure(writer: &mut Writer<WatchedFiles>, order: &Order) {
+    if order.may_detach {
+        writer.allow_detach();
+    }
+    if let Some(digests) = order.digests {
+        writer.allow_verification();
+        writer.set_recording(digests.idle_time, digests.has_turn);
+    }
+}
+
 impl Mirror {
     /// Handles an order of the daemon.
     pub fn handle(&self, order: Order, files: Option<ReplicaFiles>) -> Status {
@@ -64,6 +75,8 @@ impl Mirror {
             if inner.order.as_ref().is_none_or(|known| {
                 *known != order && known.replication.version <= order.replication.version
             }) {
+                let verifies = order.digests.is_some_and(|digests| digests.verifies_reads);
+                self.verifies_reads.store(verifies, Ordering::Relaxed);
                 inner.take_order(order, files, now);
                 self.wake();
             }
@@ -364,9 +377,7 @@ impl Mirror {
             if !inner.is_in_use {
                 writer.allow_catch_up();
             }
-            if order.may_detach {
-                writer.allow_detach();
-            }
+            configure(&mut writer, order);
             self.watch_primary(next.term, device, writer.primary().watch.clone());
             writer.set_size(order.size_bytes);
             writer.set_view(&order.replication, order.resync_rate, now);
@@ -460,9 +471,7 @@ impl Inner {
             .retain(|replica, _| view.replica(*replica).is_some());
         if let Some(writer) = &mut self.writer {
             let me = writer.identity();
-            if order.may_detach {
-                writer.allow_detach();
-            }
+            configure(writer, &order);
             writer.set_size(order.size_bytes);
             writer.set_view(view, order.resync_rate, now);
             // Without another replica, the open file is the last copy, and a resync can still save it.
@@ -556,6 +565,7 @@ impl Inner {
             equal_version: self.writer.as_ref().and_then(Writer::equal_version),
             server: None,
             has_generations: true,
+            wants_to_record: self.writer.as_ref().map(Writer::wants_to_record),
             stall: None,
             needs_scrub: self.writer.as_mut().is_some_and(Writer::take_scrub_request),
         }

@@ -4,10 +4,11 @@
 //! writes in between reach both, and applying them twice gives the same result as applying them once. A resync holds back the
 //! writes that it has yet to compare, so that they are sent only once.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::ops::Range;
 
+use super::digests::{EMPTY, contribution};
 use super::sparse::SparseChunk;
 use super::{Change, Medium, Regions, Replica, Response};
 
@@ -34,6 +35,11 @@ pub(super) struct Pass {
     spans: VecDeque<Span>,
     /// Whether it ends with the spans that were requested. Only a scrub may end early.
     pub(super) is_canceled: bool,
+    /// Whether it only confirms the readings for new digests (DIG-03).
+    pub(super) is_recording: bool,
+    /// What the primary's blocks so far contribute to the regions from `summed` on.
+    sums: BTreeMap<u64, u64>,
+    summed: u64,
 }
 
 /// A range that was requested.
@@ -54,6 +60,8 @@ pub(super) struct Difference {
     /// Its size without the primary's holes.
     pub(super) data_bytes: u64,
     pub(super) repairs: Vec<Change>,
+    /// If they were requested, the regions that it is in, and what it contributes to their digests.
+    pub(super) sums: BTreeMap<u64, u64>,
 }
 
 impl Pass {
@@ -65,6 +73,9 @@ impl Pass {
             sent_end: 0,
             spans: VecDeque::new(),
             is_canceled: false,
+            is_recording: false,
+            sums: BTreeMap::new(),
+            summed: 0,
         }
     }
 
@@ -155,6 +166,26 @@ impl Pass {
         });
     }
 
+    /// Adds the sums of a comparison. Returns the regions that the pass has finished since the last call, with the digests of
+    /// what it has read there.
+    pub(super) fn add_sums<M: Medium>(
+        &mut self,
+        sums: &BTreeMap<u64, u64>,
+    ) -> impl Iterator<Item = (u64, u64)> {
+        for (region, sum) in sums {
+            *self.sums.entry(*region).or_default() ^= sum;
+        }
+        let end = match self.compared() < self.size {
+            true => self.compared() / M::REGION_BYTES,
+            false => self.size.div_ceil(M::REGION_BYTES),
+        };
+        let finished = std::mem::replace(&mut self.summed, end)..end;
+        let (regions, sums) = (&self.regions, &mut self.sums);
+        finished
+            .filter(|region| regions.contains(*region))
+            .map(|region| (region, EMPTY ^ sums.remove(&region).unwrap_or(0)))
+    }
+
     /// Skips spans in which neither side has data. The caller excludes writes, or a guest that appends would always stay ahead.
     pub(super) fn skip_hole<M: Medium>(&mut self, primary: &M) {
         let is_empty = |span: &mut Span| {
@@ -195,6 +226,7 @@ impl Span {
         primary: &M,
         seed: u64,
         limit: u64,
+        needs_sums: bool,
     ) -> io::Result<Difference> {
         let mut read = self.range.clone();
         if self.is_hole() {
@@ -204,6 +236,7 @@ impl Span {
                     read: read.end..read.end,
                     data_bytes: 0,
                     repairs: Vec::new(),
+                    sums: BTreeMap::new(),
                 });
             }
             read.start = data - data % M::BLOCK_BYTES;
@@ -217,7 +250,13 @@ impl Span {
         let data = SparseChunk::read(primary, &read)?;
         let mut digests = self.digests.iter().flatten().zip(data.digests(seed));
         let mut runs: Vec<(Range<usize>, bool)> = Vec::new();
+        let mut sums = BTreeMap::new();
         for (block, content) in data.blocks() {
+            if let Some(content) = content.filter(|_| needs_sums) {
+                let offset = read.start + block.start as u64;
+                *sums.entry(offset / M::REGION_BYTES).or_default() ^=
+                    contribution::<M>(offset, content);
+            }
             let (start, is_zero) = (block.start, content.is_none());
             if digests
                 .next()
@@ -242,6 +281,7 @@ impl Span {
         Ok(Difference {
             repairs: repairs.collect(),
             data_bytes: data.read_bytes(),
+            sums,
             read,
         })
     }

@@ -1,54 +1,28 @@
-//! The digests that a replica stores for the regions that have not changed since a scrub (REP-23).
+//! The digests that a replica stores for the regions that have not changed since they were recorded (REP-23).
 //!
 //! A change erases its region's digest without a sync. On the disk, the region's mark covers the stale digest, whose erasure is
 //! durable before the mark is cleared. So a digest costs a write no sync, and a mark without a write costs no digest.
-//! A single replica has no marks, so it syncs the erasure before the first write to a region after a scrub.
+//! A single replica has no marks, so it syncs the erasure before the first write to a region with a digest.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 use std::time::Duration;
 
+use godwit_digests::sector::{self, SLOTS, Validity};
+pub(crate) use godwit_digests::{EMPTY, NONE};
 use godwit_proto::replica_file::{DIGEST_STATE_OFFSET, DIGESTS_OFFSET, SECTOR_BYTES};
-use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{Medium, Regions};
-
-/// The numbers in a sector, before its checksum.
-const SLOTS: usize = SECTOR_BYTES / 8 - 1;
-/// Stands for a missing digest.
-pub(crate) const NONE: u64 = 0;
-/// The digest of a region of zeros.
-pub(crate) const EMPTY: u64 = u64::MAX;
 
 /// The period in which the erasures of direct writes are counted.
 const BURST_PERIOD: Duration = Duration::from_secs(5);
 /// How far ahead direct writes are announced, in the unit of [`Medium::modified`].
 const WRITE_HORIZON: u64 = 30 << 30;
 
-/// What `data` at `offset` contributes to the digest of its region, by XOR. Zeros contribute nothing, so holes need no reading.
+/// See [`godwit_digests::contribution`].
 pub(crate) fn contribution<M: Medium>(offset: u64, data: &[u8]) -> u64 {
-    const ZEROS: [u8; 4096] = [0; 4096];
-    data.chunks(M::BLOCK_BYTES as usize)
-        .zip(offset / M::BLOCK_BYTES..)
-        .filter(|(block, _)| **block != ZEROS[..block.len()])
-        .fold(0, |sum, (block, number)| {
-            let digest = xxh3_64_with_seed(block, 0);
-            let placed = [digest, number].map(u64::to_le_bytes);
-            sum ^ xxh3_64_with_seed(placed.as_flattened(), 0)
-        })
-}
-
-/// Which of the digests on the disk are valid.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Validity {
-    /// None. A process of format version 3 clears marks without erasing digests.
-    Nothing,
-    Unmarked,
-    /// All, because nothing was written since the data had this modification time.
-    All(u64),
-    /// All, because each was durably erased before its region was written. Those writes are between these modification times.
-    Direct(u64, u64),
+    godwit_digests::contribution_in_blocks(M::BLOCK_BYTES, offset, data)
 }
 
 /// The digests of one open replica.
@@ -64,6 +38,8 @@ pub(super) struct Digests<M> {
     pub(super) readings: Vec<u64>,
     /// The regions whose complete readings have failed their digests. A write erases both, but may leave the damage.
     pub(super) mismatches: Regions,
+    /// The regions that have changed since the writer last took this set.
+    pub(super) changed: Regions,
     /// The disk never claims more than this.
     validity: Validity,
     /// The regions whose digests differ from the file's, and those that are in the file and not synced.
@@ -83,18 +59,14 @@ pub(super) struct Digests<M> {
 impl<M: Medium> Digests<M> {
     /// The caller syncs the metadata before it changes anything.
     pub(super) fn load(medium: M, marks: &Regions) -> io::Result<Self> {
-        let validity = match read(&medium, DIGEST_STATE_OFFSET) {
-            Some([1, ..]) => Validity::Unmarked,
-            Some([2, modified, ..]) => Validity::All(modified),
-            Some([3, until, since, ..]) => Validity::Direct(since, until),
-            _ => Validity::Nothing,
-        };
+        let validity = Validity::from_numbers(read(&medium, DIGEST_STATE_OFFSET));
         let mut digests = Self {
             medium,
             table: Vec::new(),
             uncertain: BTreeMap::new(),
             readings: Vec::new(),
             mismatches: Regions::default(),
+            changed: Regions::default(),
             validity,
             dirty: Regions::default(),
             staged: Regions::default(),
@@ -169,6 +141,7 @@ impl<M: Medium> Digests<M> {
     }
 
     pub(super) fn forget_reading(&mut self, region: u64) {
+        self.changed.insert(region..region + 1);
         if let Some(reading) = self.readings.get_mut(region as usize) {
             *reading = NONE;
         }
@@ -179,6 +152,7 @@ impl<M: Medium> Digests<M> {
         if self.is_single {
             return self.before_direct_change(regions);
         }
+        self.changed.insert(regions.clone());
         if let Validity::All(_) | Validity::Direct(..) = self.validity {
             self.restrict(Validity::Unmarked)?;
         }
@@ -199,6 +173,7 @@ impl<M: Medium> Digests<M> {
     pub(super) fn before_direct_change(&mut self, regions: Range<u64>) -> io::Result<()> {
         let known = self.table.len().max(self.readings.len()) as u64;
         let mut may_be_stored = false;
+        self.changed.insert(regions.clone());
         for region in regions.start..regions.end.min(known) {
             self.erasures += u64::from(self.last_known(region) != NONE);
             self.set(region, NONE);
@@ -305,6 +280,16 @@ impl<M: Medium> Digests<M> {
         })
     }
 
+    /// Stores the digests while a guest may be writing directly. The data that they describe is durable.
+    pub(super) fn save_in_use(&mut self) -> io::Result<()> {
+        match self.validity {
+            Validity::Nothing | Validity::Unmarked if self.is_single => {
+                self.save_as(self.direct_validity())
+            }
+            _ => self.save(),
+        }
+    }
+
     /// Stores the digests, so that those of marked regions stay valid too. The data that they describe is durable.
     pub(super) fn seal(&mut self) -> io::Result<()> {
         match self.uncertain.is_empty() {
@@ -315,13 +300,8 @@ impl<M: Medium> Digests<M> {
 
     /// Whether no other program has written to the data.
     pub(super) fn is_sealed(&self) -> bool {
-        self.medium
-            .modified()
-            .is_ok_and(|time| match self.validity {
-                Validity::All(sealed) => time == sealed,
-                Validity::Direct(since, until) => (since..=until).contains(&time),
-                Validity::Nothing | Validity::Unmarked => false,
-            })
+        let modified = self.medium.modified();
+        modified.is_ok_and(|time| self.validity.explains(time))
     }
 
     /// Whether there are digests, but none on the disk.
@@ -358,7 +338,7 @@ impl<M: Medium> Digests<M> {
 
     /// In a full pool, for example. A replica works without digests.
     fn give_up(&mut self, error: &io::Error) -> io::Result<()> {
-        tracing::warn!(%error, "cannot store the digests of a replica; the next scrub will retry");
+        tracing::warn!(%error, "cannot store the digests of a replica; retrying later");
         self.end_burst();
         self.restrict(Validity::Nothing)
     }
@@ -404,13 +384,11 @@ impl<M: Medium> Digests<M> {
     }
 
     fn write_validity(&self, validity: Validity) -> io::Result<()> {
-        let numbers = match validity {
-            Validity::Nothing => [0, 0, 0],
-            Validity::Unmarked => [1, 0, 0],
-            Validity::All(modified) => [2, modified, 0],
-            Validity::Direct(since, until) => [3, until, since],
-        };
-        write(&self.medium, DIGEST_STATE_OFFSET, numbers.into_iter())
+        write(
+            &self.medium,
+            DIGEST_STATE_OFFSET,
+            validity.numbers().into_iter(),
+        )
     }
 
     fn regions(&self) -> u64 {
@@ -422,20 +400,14 @@ const fn sector_offset(sector: u64) -> u64 {
     DIGESTS_OFFSET + sector * SECTOR_BYTES as u64
 }
 
-/// `None` if the sector is missing or damaged. Damaged metadata must not look like damaged data.
 fn read(medium: &impl Medium, offset: u64) -> Option<[u64; SLOTS]> {
-    let sector = medium.read_sector(offset).ok()?;
-    let number = |slot: usize| u64::from_le_bytes(sector.as_chunks().0[slot]);
-    let is_intact = number(SLOTS) == xxh3_64_with_seed(&sector[..SLOTS * 8], offset);
-    is_intact.then(|| std::array::from_fn(number))
+    sector::decode(&medium.read_sector(offset).ok()?, offset)
 }
 
-fn write(medium: &impl Medium, offset: u64, numbers: impl Iterator<Item = u64>) -> io::Result<()> {
-    let mut sector = [0; SECTOR_BYTES];
-    let (slots, checksum) = sector.split_at_mut(SLOTS * 8);
-    for (slot, number) in slots.as_chunks_mut().0.iter_mut().zip(numbers) {
-        *slot = number.to_le_bytes();
-    }
-    checksum.copy_from_slice(&xxh3_64_with_seed(slots, offset).to_le_bytes());
-    medium.write_sector(offset, &sector)
+fn write(
+    medium: &impl Medium,
+    offset: u64,
+    mut numbers: impl Iterator<Item = u64>,
+) -> io::Result<()> {
+    medium.write_sector(offset, &sector::encode(offset, &mut numbers))
 }

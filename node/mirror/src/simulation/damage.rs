@@ -130,7 +130,7 @@ impl World {
     }
 
     /// Lets the replicas recover, and checks that they have what the guest has flushed.
-    fn assert_repaired(&mut self) {
+    pub(super) fn assert_repaired(&mut self) {
         self.recover();
         self.is_damaged = false;
         self.check();
@@ -436,7 +436,7 @@ fn bit_rot_in_a_single_replica_is_reported_also_after_it_was_copied() {
     }
 }
 
-fn writer_of(processes: &mut [Process], term: u64) -> &mut Writer<Open> {
+pub(super) fn writer_of(processes: &mut [Process], term: u64) -> &mut Writer<Open> {
     let mut writers = processes.iter_mut().filter_map(|one| one.writer.as_mut());
     writers.find(|one| one.identity().term == term).unwrap()
 }
@@ -560,12 +560,13 @@ fn a_sector_that_no_replica_can_read_fails_the_primary_or_is_reported() {
     };
     let mut world = World::with_replicas(0, 2);
     spoil(&world);
-    world.read_interval = 1;
+    (world.read_interval, world.is_damaged) = (1, true);
     (0..5000).for_each(|_| world.step());
     assert!(world.events.contains_key("primary failure"));
 
     let mut world = World::singles().next().unwrap();
     spoil(&world);
+    world.is_damaged = true;
     assert!(world.scrub().unreadable_bytes > 0);
 }
 

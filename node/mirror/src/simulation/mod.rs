@@ -19,6 +19,7 @@ mod network;
 mod process;
 mod saved_blocks;
 mod standby;
+mod verification;
 
 use std::cell::{RefCell, RefMut};
 use std::collections::{BTreeMap, BTreeSet};
@@ -82,6 +83,12 @@ struct World {
     keeps_vm_stopped: bool,
     /// Whether writers may continue without their primary (REP-33).
     may_detach: bool,
+    /// Whether first copies check the digests.
+    verifies: bool,
+    /// After this time, regions get digests in the background.
+    idle_time: Option<Duration>,
+    /// Whether writers now and then lose their turn for that.
+    random_turns: bool,
     /// Since when the VM is detached after the faults have ended, in seconds.
     detached_at: Option<u64>,
     /// Whether a test has changed a disk behind the writer's back, so that the invariants cannot hold.
@@ -125,6 +132,9 @@ impl World {
             is_traced,
             keeps_vm_stopped: false,
             may_detach: false,
+            verifies: false,
+            idle_time: None,
+            random_turns: false,
             detached_at: None,
             is_damaged: false,
             may_be_set_aside: Default::default(),
@@ -134,6 +144,9 @@ impl World {
 
     fn run(&mut self) {
         (self.read_interval, self.may_detach) = (4, !self.random.one_in(3));
+        (self.verifies, self.random_turns) = (self.may_detach, self.may_detach);
+        let idle_time = Duration::from_millis(self.random.one_of(&[5, 100, 2000]));
+        self.idle_time = self.verifies.then_some(idle_time);
         let fault_interval = self.random.one_of(&[80, 200, 400]);
         for _ in 0..STEPS {
             if self.random.one_in(fault_interval) {
@@ -304,6 +317,7 @@ impl World {
         }
         self.check_digests();
         let view = committed(&self.log);
+        assert_eq!(view.damage, None, "a false alarm");
         assert!(
             view.replicas.iter().all(|one| !one.is_disputed
                 || one.is_discarded && self.may_be_set_aside.contains(&one.id)),

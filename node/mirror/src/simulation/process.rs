@@ -80,6 +80,13 @@ impl World {
                 self.may_be_set_aside
                     .extend(view.replicas.iter().map(|one| one.id));
             }
+            if self.verifies {
+                writer.allow_verification();
+            }
+            writer.set_recording(
+                self.idle_time,
+                !self.random_turns || !self.random.one_in(50),
+            );
             writer.set_size(process.size);
             writer.set_view(&view, self.resync_rate, self.now);
             self.proposals.extend(
@@ -189,6 +196,9 @@ impl World {
             writer.set_size(process.size);
             if self.may_detach {
                 writer.allow_detach();
+            }
+            if self.verifies {
+                writer.allow_verification();
             }
             if process.guest.is_none() {
                 writer.allow_catch_up();

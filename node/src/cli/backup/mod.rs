@@ -68,6 +68,7 @@ enum Command {
     },
     Ls(files::Ls),
     Extract(files::Extract),
+    Attach(files::Attach),
     Restore(Restore),
     Verify(Verify),
     Repair(repair::Repair),
@@ -120,6 +121,9 @@ struct Restore {
     /// Number of replicas in a local pool [default: the original number, as far as there are nodes]
     #[arg(long, value_name = "N")]
     replicas: Option<u8>,
+    /// Continue past lost parts of the backup: they become zeros, and the affected ranges and files are listed
+    #[arg(long)]
+    skip_damaged: bool,
     #[command(flatten)]
     wait: Wait,
 }
@@ -181,6 +185,7 @@ impl Command {
             ),
             Self::Ls(ls) => ls.run(session),
             Self::Extract(extract) => extract.run(session),
+            Self::Attach(attach) => attach.run(session),
             Self::Restore(restore) => restore.run(session),
             Self::Verify(verify) => verify.run(session),
             Self::Repair(repair) => repair.run(session),
@@ -230,6 +235,7 @@ impl Restore {
             node: self.node.clone(),
             replicas: self.replicas,
             isolated: self.isolated,
+            skip_damaged: self.skip_damaged,
         };
         let name = beside(&vm, self.name.as_ref().unwrap_or(&vm));
         let call = session.client.restore_backup(&target, &request);

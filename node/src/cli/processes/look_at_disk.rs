@@ -4,6 +4,7 @@
 use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Args;
@@ -22,6 +23,9 @@ const MAX_BACKUP_CPU_SECONDS: u64 = 4 * 3600;
 /// Limits the directories and journals that a disk in a backup can make this process hold.
 const MAX_BACKUP_MEMORY_BYTES: u64 = 512 << 20;
 
+/// Enough for the dictionary of `xz -9`, and the tables of a qcow2 image of the largest size.
+const MAX_IMAGE_MEMORY_BYTES: u64 = 2 << 30;
+
 /// Enter a jail, and print how the OS on the raw disk passed on stdin boots
 #[derive(Args, Debug)]
 pub(crate) struct LookAtDisk {
@@ -31,6 +35,12 @@ pub(crate) struct LookAtDisk {
     /// Read files in a backup instead; stdin is a socket to a job worker
     #[arg(long)]
     backup: bool,
+    /// Describe the image on stdin instead, in a jail that has this directory
+    #[arg(long, value_name = "DIR")]
+    inspect: Option<PathBuf>,
+    /// Convert the image on stdin to a raw disk on stdout instead, in a jail that has this directory
+    #[arg(long, value_name = "DIR")]
+    convert: Option<PathBuf>,
 }
 
 impl LookAtDisk {
@@ -49,17 +59,32 @@ impl LookAtDisk {
         if self.backup {
             limit(Resource::Cpu, MAX_BACKUP_CPU_SECONDS);
             limit(Resource::Data, MAX_BACKUP_MEMORY_BYTES);
+        } else if self.convert.is_some() {
+            limit(Resource::Cpu, MAX_BACKUP_CPU_SECONDS);
+            limit(Resource::Data, MAX_IMAGE_MEMORY_BYTES);
         } else {
             limit(Resource::Cpu, MAX_CPU_SECONDS);
         }
+        let own_dir = self.convert.as_ref().or(self.inspect.as_ref());
+        let scratch = self
+            .convert
+            .as_deref()
+            .map(godwit_image::jailed::scratch_files);
         // What the jail lacks here is told by `godwit node show`.
         // It runs as another user, because a guest may have written the disk.
-        let _ = jail::enter(&super::room(std::env::temp_dir(), FIRST_USER));
+        let _ = jail::enter(&super::room(
+            own_dir.cloned().unwrap_or_else(std::env::temp_dir),
+            FIRST_USER,
+        ));
         let Ok(disk) = disk else {
             return ExitCode::FAILURE;
         };
         if self.backup {
             return crate::cli::backup::read_files(&disk);
+        }
+        if own_dir.is_some() {
+            let served = godwit_image::jailed::serve(disk, scratch);
+            return served.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
         }
         if self.interfaces {
             for name in interfaces::configured(&disk).unwrap_or_default() {

@@ -80,6 +80,16 @@ impl Export {
         File::open(dir)
             .and_then(|dir| dir.sync_all())
             .map_err(failed)?;
+        if let Some(offset) = volume
+            .replication
+            .as_ref()
+            .and_then(|found| found.scrub_damage_offset)
+        {
+            session.warn(&[format!(
+                "volume {} is marked as damaged, first at offset {offset}, and so is the export",
+                volume.name
+            )]);
+        }
         let document = json!({"volume": volume.id, "file": path.to_string(), "format": format, "size_bytes": size});
         let (name, size) = (&volume.name, bytes(size));
         let line = format!("exported volume {name} to {path} ({format}, {size})");

@@ -6,7 +6,7 @@ use godwit_proto::cluster;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_system::size::{Size, bytes};
 
-use super::pool_space::PoolSpace;
+use super::pool_space::{PoolSpace, usage_table};
 use super::pool_status::block_sharing;
 use super::rbd::{CephArgs, warn_of_missing_nodes};
 use crate::cli::common::args::absolute;
@@ -14,6 +14,7 @@ use crate::cli::common::error::usage;
 use crate::cli::common::find::Purpose;
 use crate::cli::common::resource::{DEFAULT, Help, Listed, Managed, await_files, await_nodes};
 use crate::cli::common::session::Session;
+use crate::cli::common::table::Facts;
 use crate::cli::common::text::{age, names, sign};
 
 #[derive(Debug, Subcommand)]
@@ -32,6 +33,9 @@ pub(crate) enum Command {
         /// Bypass the host's page cache (local pools only)
         #[arg(long)]
         direct_io: bool,
+        /// Check what VMs read against its digests, and repair it from another replica (local pools only)
+        #[arg(long)]
+        verify_reads: bool,
         /// Type of storage [default without --path: local]
         #[arg(long, value_enum)]
         kind: Option<KindArg>,
@@ -42,7 +46,12 @@ pub(crate) enum Command {
         #[command(flatten)]
         ceph: CephArgs,
     },
-    /// Grow a file-backed pool, set direct I/O, or replace the Ceph configuration and key of an RBD pool
+    /// Show a pool, and what takes the space of a local one on each node
+    Show {
+        /// Pool name or ID
+        pool: String,
+    },
+    /// Grow a file-backed pool, set direct I/O or verified reads, or replace the Ceph configuration and key of an RBD pool
     Set {
         /// Pool name or ID
         pool: String,
@@ -52,6 +61,9 @@ pub(crate) enum Command {
         /// Whether to bypass the host's page cache (local pools only); applies fully once a VM has started or migrated
         #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", conflicts_with = "conf")]
         direct_io: Option<bool>,
+        /// Whether to check what VMs read against its digests, and repair it from another replica (local pools only)
+        #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", conflicts_with = "conf")]
+        verify_reads: Option<bool>,
         #[command(flatten)]
         ceph: CephArgs,
     },
@@ -86,6 +98,7 @@ impl Managed for Pool {
                 path,
                 size,
                 direct_io,
+                verify_reads,
                 kind,
                 rbd_pool,
                 ceph,
@@ -106,6 +119,7 @@ impl Managed for Pool {
                     ceph: ceph.read()?,
                     size_bytes: size.map(|size| size.0),
                     direct_io: *direct_io,
+                    verify_reads: *verify_reads,
                 };
                 let created = session.change(session.client.create(&request))?;
                 if size.is_some() {
@@ -117,15 +131,18 @@ impl Managed for Pool {
                 }
                 session.done(&created, &format!("created pool {name}"))
             }
+            Command::Show { pool } => show(session, pool),
             Command::Set {
                 pool,
                 size,
                 direct_io,
+                verify_reads,
                 ceph,
             } => {
                 let options = SetPool {
                     size_bytes: size.map(|size| size.0),
                     direct_io: *direct_io,
+                    verify_reads: *verify_reads,
                 };
                 set(session, pool, &options, ceph)
             }
@@ -176,6 +193,40 @@ impl Listed for Pool {
     }
 }
 
+fn show(session: &Session, pool: &str) -> Result<(), CodedError> {
+    let name = session.find::<Pool>(pool, Purpose::Use)?;
+    let mut document = session.fetch(session.client.show::<Pool>(&name).raw())?;
+    // Members of projects may not see it, and an older daemon lacks the route.
+    let usage = session.client.pool_usage(&name).wait().unwrap_or_default();
+    document["usage"] = serde_json::json!(usage.items);
+    session.write(document, |pool: &Pool| {
+        let failures = pool.status.iter().filter_map(|status| {
+            Some(format!(
+                "node {}: {}",
+                status.node.name,
+                status.failure.as_ref()?.message
+            ))
+        });
+        let options = [
+            (pool.direct_io, "direct I/O"),
+            (pool.verify_reads, "verified reads"),
+        ];
+        let options = options
+            .into_iter()
+            .filter_map(|(is_set, name)| is_set.then_some(name));
+        let facts = Facts::default()
+            .add("name", &pool.name)
+            .add("id", &pool.id)
+            .add("kind", sign(&pool.kind))
+            .add("path", shown_path(pool))
+            .add("nodes", names(&pool.nodes, ","))
+            .add("shares blocks", block_sharing(pool))
+            .add("options", Vec::from_iter(options).join(", "))
+            .add("errors", Vec::from_iter(failures).join("\n"));
+        format!("{facts}{}", usage_table(&usage.items))
+    })
+}
+
 fn set(
     session: &mut Session,
     pool: &str,
@@ -186,7 +237,7 @@ fn set(
     if access.is_none() && *options == SetPool::default() {
         return Err(usage(
             "nothing to change",
-            "specify --size, --direct-io, or --conf and --keyring",
+            "specify --size, --direct-io, --verify-reads, or --conf and --keyring",
         ));
     }
     let pool = session.find::<Pool>(pool, Purpose::End)?;

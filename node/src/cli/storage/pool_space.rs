@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use godwit_proto::api::{Node, NodeState, Pool, PoolKind, PoolRoom};
+use godwit_proto::api::{Node, NodePoolUsage, NodeState, Pool, PoolKind, PoolRoom};
 use godwit_system::size::bytes;
 
 use crate::cli::common::session::Session;
+use crate::cli::common::table::Table;
 
 /// Each node costs a request.
 const MAX_NODES: usize = 64;
@@ -51,6 +52,52 @@ impl PoolSpace {
             free += &format!(" (on {} of {} nodes)", reports.len(), pool.nodes.len());
         }
         [bytes(used), free]
+    }
+}
+
+/// The parts of a local pool on each node, after an empty line.
+pub(crate) fn usage_table(nodes: &[NodePoolUsage]) -> String {
+    let mut table = Table::new(&[
+        "NODE",
+        "SIZE",
+        "DISKS",
+        "SNAPSHOTS",
+        "IMAGES",
+        "RETAINED",
+        "SAVED-BLOCKS",
+        "OTHER",
+        "FREE",
+    ]);
+    for NodePoolUsage { node, usage } in nodes {
+        let sizes = usage.map(|it| {
+            [
+                it.total_bytes,
+                it.disk_bytes,
+                it.snapshot_bytes,
+                it.image_bytes,
+                it.retained_bytes,
+                it.saved_bytes,
+                it.other_bytes,
+                it.free_bytes,
+            ]
+            .map(bytes)
+        });
+        let note = match usage {
+            None => " (no response)",
+            Some(usage) if usage.is_estimate => " (estimated)",
+            Some(_) => "",
+        };
+        table.row(
+            [
+                vec![format!("{}{note}", node.name)],
+                sizes.unwrap_or_default().into(),
+            ]
+            .concat(),
+        );
+    }
+    match nodes.is_empty() {
+        true => String::new(),
+        false => format!("\n{table}"),
     }
 }
 

@@ -1,7 +1,8 @@
 //! Formats the state of replicas for people.
 
 use godwit_proto::api::{
-    DiskCopy, Failover, Guest, Replica, ReplicaState, Replication, ReplicationState, Volume,
+    DataUsageList, DiskCopy, Failover, Guest, Replica, ReplicaState, Replication, ReplicationState,
+    Volume,
 };
 use godwit_system::size::bytes;
 
@@ -82,7 +83,7 @@ pub(crate) fn describe(replica: &Replica) -> String {
 }
 
 /// The output of `volume show`.
-pub(crate) fn facts(volume: &Volume) -> String {
+pub(crate) fn facts(volume: &Volume, usage: Option<&DataUsageList>) -> String {
     let mut facts = Facts::default()
         .add("name", &volume.name)
         .add("id", &volume.id)
@@ -90,6 +91,13 @@ pub(crate) fn facts(volume: &Volume) -> String {
         .add("size", bytes(volume.size_bytes))
         .add("pool", &volume.pool.name)
         .add("node", volume.node.as_ref().map_or("", |node| &node.name))
+        .add_some(
+            "backup",
+            volume
+                .backup
+                .as_ref()
+                .map(|it| format!("{} of {:.8}, read-only", it.disk, it.backup)),
+        )
         .add("vm", volume.attached.as_ref().map_or("", |vm| &vm.name))
         .add("state", if volume.deleting { "being deleted" } else { "" })
         .add_some("warning", volume.in_doubt.as_ref().map(|it| &it.message));
@@ -107,6 +115,12 @@ pub(crate) fn facts(volume: &Volume) -> String {
         facts = facts
             .add("state", summary(found))
             .add("replicas", replicas.join("\n"))
+            .add_some(
+                "digests",
+                usage
+                    .and_then(|it| it.covered_percent)
+                    .map(|percent| format!("{percent}% of the data")),
+            )
             .add_some("last scrub", scrub)
             .add_some("damage", damage);
     }

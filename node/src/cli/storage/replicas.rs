@@ -92,7 +92,17 @@ impl ReplicaCommand {
         let client = &session.client;
         let find = |volume: &str, purpose| session.find::<Volume>(volume, purpose);
         match self {
-            Self::Show { volume } => session.show(client.show(&find(volume, Purpose::Use)?), facts),
+            Self::Show { volume } => {
+                let volume = find(volume, Purpose::Use)?;
+                // An older daemon lacks the route.
+                let usage = || client.volume_usage(&volume).wait().ok();
+                session.show(client.show(&volume), |found: &Volume| {
+                    facts(
+                        found,
+                        found.replication.as_ref().and_then(|_| usage()).as_ref(),
+                    )
+                })
+            }
             Self::Set { volume, replicas } => {
                 let volume = find(volume, Purpose::End)?;
                 let line = format!(

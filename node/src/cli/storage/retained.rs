@@ -75,7 +75,7 @@ impl Listed for RetainedCopy {
     fn row(&self) -> Vec<String> {
         vec![
             self.name.clone(),
-            sign(&self.reason),
+            sign(&self.reason) + if self.damaged { " (damaged)" } else { "" },
             self.pool.name.clone(),
             self.node
                 .as_ref()

@@ -1,5 +1,6 @@
 //! `godwit volume`.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
@@ -8,7 +9,7 @@ use clap::{Args, Subcommand};
 use godwit_client::parse;
 use godwit_control_plane::state::check_volume_name;
 use godwit_proto::api::{
-    self, ClusterStatus, CreateVolume, Named, Node, Pool, PoolKind, Volume, Written,
+    self, ClusterStatus, CreateVolume, Named, Node, Pool, PoolKind, RetainedCopy, Volume, Written,
 };
 use godwit_proto::cluster::project_name;
 use godwit_proto::codes::{CodedError, ErrorCode};
@@ -341,13 +342,35 @@ fn delete(
         return session.done(&deleted, &format!("volume {name} is being deleted"));
     }
     await_removal(session, &deleted.id, name, wait.limit(LONGEST))?;
+    warn_of_leftovers(session, &deleted.id, name);
     session.done(&deleted, &format!("deleted volume {name}"))
 }
 
 /// Deletes a volume, and waits until its image is gone.
 pub(crate) fn erase(session: &mut Session, id: &str, name: &str) -> Result<(), CodedError> {
     session.client.delete::<Volume>(id).wait()?;
-    await_removal(session, id, name, LONGEST)
+    await_removal(session, id, name, LONGEST)?;
+    warn_of_leftovers(session, id, name);
+    Ok(())
+}
+
+/// Names the nodes that still have a copy of a deleted volume, because they were down.
+fn warn_of_leftovers(session: &Session, id: &str, name: &str) {
+    let copies = session
+        .client
+        .list::<RetainedCopy>()
+        .wait()
+        .map(|page| page.items);
+    let left = copies
+        .unwrap_or_default()
+        .into_iter()
+        .filter(|copy| copy.volume.id == id);
+    let nodes = BTreeSet::from_iter(left.filter_map(|copy| Some(copy.node?.name)));
+    for node in nodes {
+        session.warn(&[format!(
+            "node {node} still has a copy of volume {name}, and deletes it when it returns; if it does not, erase its disk"
+        )]);
+    }
 }
 
 /// Waits until the image of a volume that is being deleted is gone.

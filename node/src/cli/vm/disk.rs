@@ -142,7 +142,7 @@ impl Add {
 }
 
 /// Adds a disk, and reports the outcome. `made` is its volume, if this command has created it.
-pub(super) fn attach(
+pub(in crate::cli) fn attach(
     session: &mut Session,
     guest: &str,
     request: &NewDisk,

@@ -51,6 +51,7 @@ use godwit_system::size::bytes;
 
 use self::create::Create;
 use self::delete::Delete;
+pub(in crate::cli) use self::disk::attach as attach_disk;
 use self::eject::Eject;
 use self::explain::explained;
 use self::forward::Forward;

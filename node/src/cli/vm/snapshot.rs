@@ -23,6 +23,9 @@ use crate::cli::common::text::{age, names};
 use crate::cli::common::waiting::Wait;
 use crate::cli::operation::job::{self, quality};
 
+/// How long a list waits for the nodes to measure its snapshots. The others are listed without that.
+const MEASURING_TIME: Duration = Duration::from_secs(10);
+
 #[derive(Debug, Subcommand)]
 pub(super) enum SnapshotCommand {
     /// Take a snapshot of a running or stopped VM, or delete one
@@ -218,7 +221,16 @@ fn list(session: &Session, vm: Option<&str>) -> Result<(), CodedError> {
         .retain(|item| vm.as_ref().is_none_or(|vm| item["guest"]["id"] == *vm.id));
     page.items.sort_by_key(|item| item["created"].to_string());
     session.write(serde_json::json!(page), |page: &Page<Snapshot>| {
-        let mut table = Table::new(&["VM", "SNAPSHOT", "AGE", "SIZE", "CONSISTENCY", "NODES"]);
+        let mut table = Table::new(&[
+            "VM",
+            "SNAPSHOT",
+            "AGE",
+            "SIZE",
+            "FREES",
+            "CONSISTENCY",
+            "NODES",
+        ]);
+        let deadline = Instant::now() + MEASURING_TIME;
         for snapshot in &page.items {
             let mut nodes = match (names(&snapshot.nodes, ","), snapshot.degraded) {
                 (nodes, _) if nodes.is_empty() => "(unavailable)".into(),
@@ -237,6 +249,18 @@ fn list(session: &Session, vm: Option<&str>) -> Result<(), CodedError> {
                 name.into(),
                 age(snapshot.created),
                 bytes(snapshot.stored_bytes),
+                (Instant::now() < deadline)
+                    .then(|| {
+                        session
+                            .client
+                            .snapshot_usage(&snapshot.id)
+                            .wait()
+                            .ok()?
+                            .freed_bytes
+                    })
+                    .flatten()
+                    .map(bytes)
+                    .unwrap_or_default(),
                 snapshot.consistency.name().into(),
                 nodes,
             ]);

@@ -173,6 +173,7 @@ impl Storage {
                 id,
                 image,
                 size_bytes,
+                ..
             } => {
                 let base = format!("{}{id}", base_prefix(pool));
                 if !client.list(base.clone())?.contains(&base) {

@@ -9,14 +9,15 @@ use std::os::unix::fs::FileExt;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use godwit_control_plane::volumes::ReplicaAction;
+use godwit_digests::{REGION_BYTES, Reading, Scanner};
 use godwit_proto::cluster::{ObjectRef, Pool, Volume, VolumeReplica};
 use godwit_proto::id::VolumeId;
 use godwit_proto::replica_file::{JOB_SEAL, ReplicaHeader};
 
 use super::replicas::{metadata_name, read_header};
-use crate::Storage;
 use crate::directory::Directory;
 use crate::live_clone::{CANNOT_SHARE, can_clone_into, replace_range, share_data};
+use crate::{EmergencySpace, Storage};
 
 /// The clones, by the job's volume. `None` during a step, and for good after one has failed.
 #[derive(Debug, Default)]
@@ -111,6 +112,7 @@ impl Storage {
     /// The replica is not valid, its pool cannot share blocks, or there has been a clone for `copy` before.
     pub fn begin_clone(&self, pool: &Pool, source: &Volume, copy: VolumeId) -> io::Result<()> {
         let (directory, from) = self.open_source(pool, source)?;
+        let _released = EmergencySpace::release_if_full(directory.path());
         if !can_clone_into(&from, directory.path()) {
             return Err(io::Error::other(CANNOT_SHARE));
         }
@@ -130,7 +132,9 @@ impl Storage {
         offset: u64,
     ) -> io::Result<Option<u64>> {
         self.clones.step(copy, |clone| {
-            let next = clone.share(&self.open_source(pool, source)?.1, offset)?;
+            let (directory, from) = self.open_source(pool, source)?;
+            let _released = EmergencySpace::release_if_full(directory.path());
+            let next = clone.share(&from, offset)?;
             // The end of a file that was truncated meanwhile would look like a hole.
             self.open_source(pool, source).map(|_| next)
         })
@@ -146,6 +150,27 @@ impl Storage {
                 require(offset.saturating_add(bytes.len() as u64) <= clone.shared_bytes)?;
                 replace_range(&clone.file, *offset, bytes)
             })
+        })
+    }
+
+    /// Checks regions of the clone against their digests. Returns the offset of one that fails; the clone is then lost.
+    ///
+    /// # Errors
+    /// The clone was lost before.
+    pub fn verify_clone(&self, copy: VolumeId, digests: &[(u64, u64)]) -> io::Result<Option<u64>> {
+        self.clones.step(copy, |clone| {
+            let (mut scanner, regions) = (
+                Scanner::new(Reading::Disk),
+                clone.size_bytes.div_ceil(REGION_BYTES),
+            );
+            require(digests.iter().all(|(region, _)| *region < regions))?;
+            let failed = digests.iter().find(|(region, digest)| {
+                scanner.digest(&clone.file, *region).ok() != Some(*digest)
+            });
+            if failed.is_some() {
+                clone.shared_bytes = 0;
+            }
+            Ok(failed.map(|(region, _)| region * REGION_BYTES))
         })
     }
 

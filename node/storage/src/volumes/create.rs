@@ -5,6 +5,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 
 use godwit_control_plane::volumes::Permit;
+use godwit_digests::Table;
 use godwit_image::{clone_file, grow};
 use godwit_proto::api::Seed;
 use godwit_proto::cluster::{Pool, PoolKind, project_name};
@@ -25,6 +26,8 @@ pub enum InitialContent {
         image: ImageReader,
         /// The size to which the clone is extended.
         size_bytes: u64,
+        /// The digests of the image, which a volume in a local pool gets too.
+        digests: Table,
     },
     /// A cloud-init seed.
     Seed(Seed),
@@ -62,13 +65,18 @@ impl Storage {
         })?;
         let new = Builder::new().prefix(".new-").tempfile_in(directory.path());
         let new = new.map_err(failed)?;
-        let file = new.as_file();
+        let (file, mut table) = (new.as_file(), Table::default());
         match content {
             InitialContent::Image {
                 id: image_id,
                 image,
                 size_bytes,
+                mut digests,
             } => {
+                if pool.kind == PoolKind::Local && digests != table {
+                    digests.extend(image.size_bytes().map_err(failed)?, size_bytes);
+                    table = digests;
+                }
                 // Shared blocks take no space, so they must not cost a retained copy.
                 if rustix::fs::ioctl_ficlone(file, &image.0).is_err() {
                     let may_copy = |bytes| {
@@ -97,8 +105,9 @@ impl Storage {
         file.sync_all().map_err(failed)?;
         let size = file.metadata().map_err(failed)?.len();
         let renamed = new.persist_noclobber(directory.path().join(id.to_string()));
-        renamed.map_err(|error| failed(error.error))?;
+        let file = renamed.map_err(|error| failed(error.error))?;
         on_created();
+        crate::digests::write(&directory, &id.to_string(), &file, &table);
         directory.sync().map_err(failed)?;
         Ok(size)
     }
@@ -115,6 +124,7 @@ impl Storage {
         }
         let not_mounted = || io::Error::other(format!("pool {} is not mounted", pool.path));
         let directory = self.open_pool(pool).ok_or_else(not_mounted)?;
+        crate::digests::remove(&directory, &id.to_string())?;
         pool_files::apply(&directory, &[permit.remove(&id)])
     }
 }
@@ -167,6 +177,7 @@ mod tests {
                 id: image,
                 image: storage.open_image(image).unwrap().unwrap(),
                 size_bytes: 1 << 20,
+                digests: Table::default(),
             };
             let mut is_created = false;
             let size = storage.create_volume(&pool, id, content, &|_| {}, || is_created = true);

@@ -213,7 +213,7 @@ fn check_limit(pool: &Pool, directory: &Directory, size_bytes: u64) -> Result<()
     ))
 }
 
-pub(super) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(crate) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 

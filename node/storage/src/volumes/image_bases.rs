@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use godwit_proto::cluster::VolumeOrigin;
 use godwit_proto::id::{ImageId, NodeId};
+use godwit_system::extents::exclusive_bytes;
 use rustix::io::Errno;
 
 use crate::directory::Directory;
@@ -34,7 +35,7 @@ pub(super) fn open(
         Err(error) if Errno::from_io_error(&error) == Some(Errno::BADF) => return Ok(None),
         locked => locked?,
     }
-    let name = format!("{PREFIX}{id}");
+    let name = base_name(id);
     match pool.open_existing(&name) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         // Other users may be able to create files in the pool.
@@ -55,17 +56,24 @@ pub(super) fn open(
     Ok(Some(base))
 }
 
+/// The name of the copy of an image.
+pub(crate) fn base_name(id: ImageId) -> String {
+    format!("{PREFIX}{id}")
+}
+
 /// The image that a file of this name is a copy of.
 pub(crate) fn image_of_base(name: &str) -> Option<ImageId> {
     name.strip_prefix(PREFIX)?.parse().ok()
 }
 
-/// Whether `name` is the copy of an image, and need not be reported. It is deleted if the image or its last volume on `node` is gone.
+/// Whether `name` is the copy of an image, and need not be reported. It is deleted if the image or its last volume on `node` is gone, or if
+/// that gives space to a pool that `is_short` of it.
 pub(super) fn reconcile(
     cluster: &impl StateReader,
     node: NodeId,
     pool: &Directory,
     name: &str,
+    is_short: &dyn Fn() -> bool,
 ) -> bool {
     let Some(id) = image_of_base(name) else {
         return false;
@@ -81,5 +89,10 @@ pub(super) fn reconcile(
         state.image(id).is_some()
             && (is_new || volumes.any(|one| one.origin() == Some(VolumeOrigin::Image(id))))
     });
-    is_useful || pool.remove(name).is_ok()
+    let frees_space = || {
+        let file = pool.open_existing(name);
+        file.and_then(|file| exclusive_bytes(&file))
+            .is_ok_and(|bytes| bytes > 0)
+    };
+    is_useful && !(is_short() && frees_space()) || pool.remove(name).is_ok()
 }

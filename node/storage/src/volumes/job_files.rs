@@ -5,15 +5,17 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use godwit_control_plane::volumes as rules;
+use godwit_digests::Table;
 use godwit_proto::cluster::{Pool, PoolKind, Volume};
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::id::Revision;
+use godwit_proto::id::{Revision, VolumeId};
 use godwit_rbd::Attachment;
 use rustix::fs::{Advice, Mode, OFlags};
 use serde::{Deserialize, Serialize};
 
 use super::unusable;
-use crate::Storage;
+use crate::directory::Directory;
+use crate::{EmergencySpace, Storage, digests};
 
 /// The file of a volume, for another process.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -28,9 +30,48 @@ pub struct VolumeFile {
     pub is_blank: bool,
     /// The size that the cluster state has.
     pub size_bytes: u64,
+    /// `None` unless it is in a local pool, and the cluster has feature level 5.
+    pub digests: Option<DigestUse>,
+}
+
+/// What a job must know to use the digests of a volume.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct DigestUse {
+    /// The volume.
+    pub volume: VolumeId,
+    /// Whether it has no other complete replica.
+    pub is_single: bool,
+    /// Whether it is marked as damaged, so that a copy continues past damage (DIG-05).
+    pub is_damaged: bool,
 }
 
 impl VolumeFile {
+    /// The digests that `file`, which is this one, has now.
+    #[must_use]
+    pub fn read_digests(&self, file: &File) -> Table {
+        let found = self.pool().map(
+            |(
+                pool,
+                DigestUse {
+                    volume, is_single, ..
+                },
+            )| { digests::read(&pool, &volume.to_string(), volume, file, is_single) },
+        );
+        found.unwrap_or_default()
+    }
+
+    /// Gives a new volume its digests, once its `file` is durable.
+    pub fn write_digests(&self, file: &File, table: &Table) {
+        if let Some((pool, DigestUse { volume, .. })) = self.pool() {
+            digests::write(&pool, &volume.to_string(), file, table);
+        }
+    }
+
+    fn pool(&self) -> Option<(Directory, DigestUse)> {
+        let found = self.digests?;
+        Some((Directory::open(self.path.parent()?).ok()?, found))
+    }
+
     /// Opens the file for reading, and perhaps for writing.
     ///
     /// # Errors
@@ -122,6 +163,7 @@ impl Storage {
             _ => {
                 let directory = self.require_pool(pool)?;
                 if let JobAccess::Create(_) = access {
+                    let _released = EmergencySpace::release_if_full(directory.path());
                     directory
                         .open_or_create(&name)
                         .and_then(|_| directory.sync())
@@ -153,6 +195,11 @@ impl Storage {
                 is_shared: pool.kind != PoolKind::Local,
                 is_blank,
                 size_bytes: volume.size_bytes,
+                digests: (pool.kind == PoolKind::Local).then(|| DigestUse {
+                    volume: volume.id,
+                    is_single: self.is_only_complete(volume),
+                    is_damaged: volume.damage().is_some(),
+                }),
             },
             attachment,
         ))
@@ -162,8 +209,6 @@ impl Storage {
 #[cfg(test)]
 mod tests {
     use std::fs;
-
-    use godwit_proto::id::VolumeId;
 
     use super::super::replicas::metadata_name;
     use super::*;

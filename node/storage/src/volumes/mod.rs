@@ -29,15 +29,16 @@ pub(crate) use self::clones::Clones;
 pub use self::create::InitialContent;
 pub(crate) use self::create::cloud_init_seed;
 pub use self::disk_path::LocalCopy;
-pub(crate) use self::growth::Extensions;
-pub(crate) use self::image_bases::image_of_base;
-pub use self::job_files::{JobAccess, VolumeFile};
+pub(crate) use self::growth::{Extensions, locked};
+pub(crate) use self::image_bases::{base_name, image_of_base};
+pub use self::job_files::{DigestUse, JobAccess, VolumeFile};
 pub(crate) use self::reclaims::Reclaims;
+pub(crate) use self::replicas::metadata_name;
 pub(crate) use self::saved_blocks::{retire_metadata, volume_of_saved_blocks};
 pub use self::seeding::SeededFile;
 
 use crate::directory::Directory;
-use crate::{StateReader, Storage};
+use crate::{StateReader, Storage, digests};
 
 impl Storage {
     /// Prepares a volume for a VM that boots here under `epoch`: adopts a copy that has arrived, or creates the file of
@@ -66,6 +67,11 @@ impl Storage {
             None => pool_files::of_shared(&pool, id),
         };
         let files = files.map_err(|error| unusable(&volume, &pool, &error))?;
+        let forget_digest_file = || match volume.node {
+            Some(_) => digests::remove(&pool, &id.to_string())
+                .map_err(|error| unusable(&volume, &pool, &error)),
+            None => Ok(()),
+        };
         // The file of a replica is created and checked with its metadata.
         if let Some(primary) = volume
             .mirrored()
@@ -81,6 +87,7 @@ impl Storage {
                     format!("cannot use volume {}: {}", volume.meta.name, problem.reason),
                 )
             })?;
+            forget_digest_file()?;
             // A replica's metadata and its extensions have only committed sizes.
             let header = replicas::read_header(&pool, id)
                 .map_err(|error| unusable(&volume, &pool, &error))?;
@@ -90,6 +97,7 @@ impl Storage {
             return rules::check_length(&volume, found_bytes, committed_bytes)
                 .map_err(|error| error.coded(&volume, &pool.path().to_string_lossy()));
         }
+        forget_digest_file()?;
         let ops = rules::before_boot(&volume, self.node, epoch, &files);
         change(&volume, &pool, ops)
     }
@@ -113,7 +121,7 @@ impl Storage {
         handover
     }
 
-    /// Deletes the files of a volume that is being deleted, except its saved blocks and the copies that were set aside.
+    /// Deletes the files of a volume that is being deleted, except the copies of unknown origin that were set aside.
     ///
     /// # Errors
     /// The pool is unavailable, or a file cannot be deleted.
@@ -135,7 +143,8 @@ impl Storage {
             None => pool_files::of_shared(&pool, id),
         };
         let files = files.map_err(|error| unusable(&volume, &pool, &error))?;
-        saved_blocks::set_aside_saved_blocks(&pool, id, volume.public_id())
+        saved_blocks::erase(&pool, volume.public_id())
+            .and_then(|()| digests::remove(&pool, &id.to_string()))
             .map_err(|error| unusable(&volume, &pool, &error))?;
         let names = files.transit.iter().map(|(name, _)| name.to_string());
         let ops = names

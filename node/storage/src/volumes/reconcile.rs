@@ -13,7 +13,7 @@ use super::saved_blocks::Origin;
 use super::{image_bases, pool_files, volume_of_saved_blocks};
 use crate::directory::Directory;
 use crate::pools::MARKER;
-use crate::{StateReader, Storage};
+use crate::{StateReader, Storage, digests};
 
 /// A temporary file of an import is reported once it has not been written for this long.
 const IMPORT_IDLE: Duration = Duration::from_secs(600);
@@ -28,7 +28,8 @@ impl Storage {
             let local = state.pools().filter(|pool| pool.kind == PoolKind::Local);
             local.cloned().collect()
         });
-        let mut found: BTreeMap<_, _> = self.kept_pool_files().collect();
+        let mut found: BTreeMap<_, _> =
+            self.kept_pool_files().chain(self.damaged_files()).collect();
         for pool in pools {
             let Some(directory) = self.open_pool(&pool) else {
                 continue;
@@ -55,10 +56,14 @@ impl Storage {
         directory: &Directory,
     ) -> io::Result<Vec<Unexplained>> {
         let listing = pool_files::list(directory, self.node)?;
-        let others = listing
-            .others
-            .into_iter()
-            .filter(|name| !image_bases::reconcile(cluster, self.node, directory, name));
+        let is_short = || {
+            self.free_and_minimum(pool)
+                .is_some_and(|(free, minimum)| free < minimum)
+        };
+        let others = listing.others.into_iter().filter(|name| {
+            !image_bases::reconcile(cluster, self.node, directory, name, &is_short)
+                && !digests::reconcile(directory, name)
+        });
         let retained: Vec<String> =
             cluster.read_state(|state| state.retained_copies().map(retained_file).collect());
         let others =
@@ -71,8 +76,7 @@ impl Storage {
                             directory,
                             &name,
                             cluster.read_state(|state| Origin::of(state, volume)),
-                            self.free_and_minimum(pool)
-                                .is_some_and(|(free, minimum)| free < minimum),
+                            is_short(),
                         )
                         .unwrap_or_else(|error| {
                             Some(format!("cannot check these saved blocks: {error}"))

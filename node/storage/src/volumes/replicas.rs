@@ -19,12 +19,12 @@ use super::clones::seal_for_job;
 use super::saved_blocks::{retire_metadata, set_aside_saved_blocks};
 use super::{SeededFile, pool_files};
 use crate::directory::Directory;
-use crate::{StateReader, Storage, metadata_reserve};
+use crate::{StateReader, Storage, digests, metadata_reserve};
 
 /// A check follows each extension, and the volume may have grown again by then.
 const MAX_CHECKS: usize = 4;
 
-pub(super) fn metadata_name(volume: VolumeId) -> String {
+pub(crate) fn metadata_name(volume: VolumeId) -> String {
     format!("{volume}{SUFFIX}")
 }
 
@@ -126,11 +126,17 @@ impl Storage {
             // After a recovery of the cluster, a replica's ID may have been used before.
             Verdict::SetAside if is_named && pool.stat(&retained)?.is_none() => {
                 pool.rename_no_replace(&name, &retained)?;
+                let data = pool.open_existing(&retained)?;
+                let table = digests::read(&pool, &retained, volume.id, &data, false);
+                digests::write(&pool, &retained, &data, &table);
             }
             Verdict::SetAside => set_aside(&pool, volume.id, replica.id)?,
         }
         pool.sync()?;
         retire_metadata(&pool, volume.id, volume.public_id())?;
+        if volume.erasing {
+            super::saved_blocks::erase(&pool, volume.public_id())?;
+        }
         pool.sync()
     }
 
@@ -160,7 +166,8 @@ impl Storage {
             | ReplicaAction::Rebind => Ok(()),
             ReplicaAction::Adopt => self
                 .write_files(pool, volume, replica.id)
-                .and_then(|()| seal_for_job(pool, volume, replica)),
+                .and_then(|()| seal_for_job(pool, volume, replica))
+                .and_then(|()| digests::import(pool, volume.id)),
             ReplicaAction::Create if let Some(clone) = self.clones.take(volume) => {
                 set_aside(pool, volume.id, replica.id)
                     .and_then(|()| self.link_files(pool, volume, replica.id, &clone))
@@ -196,6 +203,7 @@ impl Storage {
         replica: ReplicaId,
         data: &File,
     ) -> io::Result<()> {
+        let _released = crate::EmergencySpace::release_if_full(pool.path());
         // The volume may have grown while its seed was cloned.
         data.set_len(volume.size_bytes)?;
         data.sync_all()?;

@@ -17,7 +17,7 @@ use super::pool_files;
 use super::replicas::{is_copy, read_header};
 use super::saved_blocks::retire_metadata;
 use crate::directory::Directory;
-use crate::{StateReader, Storage};
+use crate::{StateReader, Storage, digests};
 
 /// An open pool.
 enum Place<'a> {
@@ -197,7 +197,13 @@ impl Storage {
             Place::Rbd(pool, _) => self
                 .rename_rbd_volume(pool, name, to)
                 .map_err(io::Error::other),
-            Place::Directory(pool) => pool.rename_no_replace(name, to).and_then(|()| pool.sync()),
+            Place::Directory(pool) => {
+                let data = pool.open_existing(name)?;
+                let table = digests::read_file(pool, name, &data);
+                pool.rename_no_replace(name, to)?;
+                digests::write(pool, to, &data, &table);
+                digests::remove(pool, name).and_then(|()| pool.sync())
+            }
         }
     }
 
@@ -232,14 +238,18 @@ impl Storage {
         let Place::Directory(pool) = place else {
             return Ok(true);
         };
+        let data = pool.open_existing(&name)?;
+        let mut table = digests::read(pool, &name, copy.file, &data, false);
+        table.extend(data.metadata()?.len(), copy.size_bytes);
         // A stale replica may have missed a growth. This also syncs the file and its new name.
         pool_files::apply(
             pool,
             &[FileOp::Create {
-                name,
+                name: name.clone(),
                 size_bytes: copy.size_bytes,
             }],
         )?;
+        digests::write(pool, &name, &data, &table);
         self.remove_metadata(pool, copy).map(|()| true)
     }
 
@@ -265,13 +275,18 @@ impl Storage {
                     .find_retained(pool, copy)?
                     .map(|name| permit.remove(&name));
                 pool_files::apply(pool, op.as_slice())?;
+                digests::remove(pool, &retained_file(copy))?;
                 self.remove_metadata(pool, copy).map(|()| freed)
             }
         }
     }
 
     /// The name of a copy's file, which may not be set aside yet.
-    fn find_retained(&self, pool: &Directory, copy: &RetainedCopy) -> io::Result<Option<String>> {
+    pub(crate) fn find_retained(
+        &self,
+        pool: &Directory,
+        copy: &RetainedCopy,
+    ) -> io::Result<Option<String>> {
         let (name, retained) = (copy.file.to_string(), retained_file(copy));
         // In this order, a concurrent rename cannot hide the file.
         let data = pool_files::facts(pool, &name)?;

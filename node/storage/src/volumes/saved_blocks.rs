@@ -73,6 +73,17 @@ pub(super) fn set_aside_saved_blocks(
     Ok(true)
 }
 
+/// Deletes the saved blocks of the removed replicas of a volume that is being deleted. The caller syncs the pool.
+pub(super) fn erase(pool: &Directory, volume: VolumeId) -> io::Result<()> {
+    let names = pool.names()?.into_iter();
+    let mut own = names.filter(|name| volume_of_saved_blocks(name) == Some(volume));
+    own.try_for_each(|name| match pool.remove(&name) {
+        // The check of the pool has been faster.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    })
+}
+
 /// The volume whose saved blocks a file of this name has.
 pub(crate) fn volume_of_saved_blocks(name: &str) -> Option<VolumeId> {
     let (volume, number) = name.split_once(SAVED_BLOCKS_INFIX)?;
@@ -91,7 +102,8 @@ fn has_records(metadata: &File) -> io::Result<bool> {
 pub(super) struct Origin {
     /// `None` if there is no such volume.
     name: Option<String>,
-    has_disputed_copy: bool,
+    /// Whether the volume is known to have bad blocks, of which these may be the only good version.
+    is_in_doubt: bool,
 }
 
 impl Origin {
@@ -101,15 +113,23 @@ impl Origin {
             .or_else(|| state.volumes().find(|one| one.public_id() == volume));
         Self {
             name: found.map(|one| one.meta.name.clone()),
-            has_disputed_copy: state
-                .retained_copies()
-                .any(|copy| copy.volume == volume && copy.reason == RetentionReason::Disputed),
+            is_in_doubt: found.is_some_and(|one| one.damage().is_some())
+                || state
+                    .retained_copies()
+                    .any(|copy| copy.volume == volume && copy.reason == RetentionReason::Disputed),
         }
     }
 }
 
 impl Storage {
-    /// Deletes the file `name` once its blocks are discarded or expired, or their volume is deleted and the pool is short of space.
+    /// Whether the saved blocks of the removed replicas of a volume are deleted when their pool runs short of space.
+    #[must_use]
+    pub fn saved_blocks_yield(state: &State, volume: VolumeId) -> bool {
+        let origin = Origin::of(state, volume);
+        origin.name.is_some() && !origin.is_in_doubt
+    }
+
+    /// Deletes the file `name` once its blocks are discarded or expired, their volume is deleted, or the pool is short of space.
     /// Returns what the operator should know about a file that stays.
     pub(super) fn reconcile_saved_blocks(
         &self,
@@ -126,9 +146,11 @@ impl Storage {
             .is_ok_and(|age| age > SAVED_BLOCKS_RETENTION);
         // The state says nothing about the files of another cluster.
         let is_foreign = origin.name.is_none() && !self.has_written(directory, name)?;
-        // A clone, a restored copy or a kept file may still have the damage of a deleted volume.
-        let is_due = has_expired || origin.name.is_none() && is_short;
-        if is_due && !is_foreign && !origin.has_disputed_copy || !has_records(&file)? {
+        // A user may keep the file of a deleted volume, and a cluster that was recovered from a backup may not know the volume.
+        let has_data =
+            || volume_of_saved_blocks(name).map_or(Ok(None), |id| directory.stat(&id.to_string()));
+        let is_due = has_expired || is_short || origin.name.is_none() && has_data()?.is_none();
+        if is_due && !is_foreign && !origin.is_in_doubt || !has_records(&file)? {
             tracing::info!(file = name, "deleting saved blocks");
             return directory.remove(name).map(|()| None);
         }
@@ -229,16 +251,18 @@ mod tests {
     }
 
     #[test]
-    fn the_saved_blocks_of_a_removed_replica_stay_for_30_days() {
+    fn the_saved_blocks_of_a_removed_replica_stay_until_they_expire_or_are_in_the_way() {
         for (case, days, stays) in [
             ("in use", 29, true),
             ("in use", 31, false),
             ("disputed", 31, true),
             ("discarded", 0, false),
-            ("deleted", 29, true),
-            ("deleted", 31, false),
+            ("deleted", 0, false),
+            ("deleted, with a kept file", 29, true),
+            ("deleted, with a kept file", 31, false),
             ("deleted, of unknown origin", 31, true),
-            ("in use, in a full pool", 29, true),
+            ("in use, in a full pool", 0, false),
+            ("disputed, in a full pool", 0, true),
             ("deleted, in a full pool", 0, false),
         ] {
             with_saved_block(|storage, _, directory, _| {
@@ -248,6 +272,9 @@ mod tests {
                 match case {
                     "discarded" => file.set_len(MARKS_OFFSET),
                     "deleted, of unknown origin" => file.write_all_at(&[0; 8], 0),
+                    "deleted, with a kept file" => {
+                        fs::write(directory.path().join(PUBLIC.to_string()), "data")
+                    }
                     _ => Ok(()),
                 }
                 .unwrap();
@@ -255,7 +282,7 @@ mod tests {
                     .unwrap();
                 let origin = Origin {
                     name: (!case.starts_with("deleted")).then(|| "db".into()),
-                    has_disputed_copy: case == "disputed",
+                    is_in_doubt: case.starts_with("disputed"),
                 };
                 storage
                     .reconcile_saved_blocks(directory, &name, origin, case.ends_with("full pool"))

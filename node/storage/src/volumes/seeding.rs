@@ -2,11 +2,12 @@
 
 use std::fs::File;
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::time::Instant;
 
 use godwit_control_plane::volumes::{ReplicaAction, Seed};
-use godwit_proto::cluster::{Pool, ReplicaProblem, Volume, VolumeReplica};
-use godwit_system::extents::share_range;
+use godwit_proto::cluster::{ObjectRef, Pool, ReplicaProblem, Volume, VolumeReplica};
+use godwit_system::extents::{exclusive_bytes, share_range};
 use rustix::fs::{SeekFrom, seek};
 
 use super::image_bases;
@@ -16,6 +17,9 @@ use crate::Storage;
 const STEP_BYTES: u64 = 4 << 20;
 /// The largest block size of XFS and Btrfs.
 const ALIGNMENT_BYTES: u64 = 64 << 10;
+
+/// A copy that has taken no more than this is not why a pool is full.
+const NEGLIGIBLE_BYTES: u64 = 1 << 20;
 
 /// A durable file without a name, so a crash leaves nothing of it. Its content is arbitrary.
 #[derive(Debug)]
@@ -76,15 +80,41 @@ impl Storage {
         Ok(Some(SeededFile(to)))
     }
 
+    /// The bytes that the first copy of a replica has taken, if it must give them up because only the pool's reserve is left (POOL-09).
+    #[must_use]
+    pub fn bytes_to_yield(&self, pool: &Pool, volume: &Volume) -> Option<u64> {
+        let directory = self
+            .open_pool(pool)
+            .filter(|found| self.spare_bytes(found) == Some(0))?;
+        let taken = exclusive_bytes(&directory.open_existing(&volume.id.to_string()).ok()?);
+        taken.ok().filter(|bytes| *bytes > NEGLIGIBLE_BYTES)
+    }
+
     /// Checks that the first resync of a replica may continue. Where blocks are shared, its need for space is not known in advance.
     ///
     /// # Errors
-    /// Only the pool's reserve is left.
-    pub fn check_resync_space(&self, pool: &Pool) -> Result<(), ReplicaProblem> {
-        let is_short = self
+    /// Only the pool's reserve is left, and the replica is no clone, which needs no space.
+    pub fn check_resync_space(
+        &self,
+        pool: &Pool,
+        volume: &Volume,
+        replica: &VolumeReplica,
+    ) -> Result<(), ReplicaProblem> {
+        let Some(directory) = self
             .open_pool(pool)
-            .is_some_and(|directory| self.spare_bytes(&directory) == Some(0));
-        if !is_short {
+            .filter(|found| self.spare_bytes(found) == Some(0))
+        else {
+            return Ok(());
+        };
+        let is_clone = |file: File| {
+            let allocated = file.metadata().map_or(0, |found| found.blocks() * 512);
+            exclusive_bytes(&file)
+                .is_ok_and(|bytes| bytes <= NEGLIGIBLE_BYTES && bytes <= allocated / 2)
+        };
+        let file = directory.open_existing(&volume.id.to_string());
+        let is_for_job =
+            matches!(volume.holder, Some(ObjectRef::Job(_))) && replica.problem.is_none();
+        if self.clones.has(volume) || is_for_job && file.is_ok_and(is_clone) {
             return Ok(());
         }
         Err(ReplicaProblem {

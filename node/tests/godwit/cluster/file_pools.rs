@@ -11,17 +11,20 @@ use super::Cluster;
 use crate::reach::{in_own_namespaces, shell, shell_succeeds};
 use crate::support::items;
 
-#[test]
-fn a_pool_file_is_mounted_once_stays_allocated_grows_and_is_deleted() {
+/// Says that the test is skipped if not.
+pub(super) fn can_mount_pool_files() -> bool {
     let probe = "modprobe -qa loop xfs; grep -qw xfs /proc/filesystems && test -w /dev/loop-control && test -w /sys/block \
                  && grep -q ' /dev devtmpfs ' /proc/mounts";
-    if !shell_succeeds(probe) {
-        return skipped!("needs a kernel with XFS, and access to its loop devices");
+    let is_possible = shell_succeeds(probe) && Command::new("mkfs.xfs").arg("-V").output().is_ok();
+    if !is_possible {
+        skipped!("needs mkfs.xfs, a kernel with XFS, and access to its loop devices");
     }
-    if Command::new("mkfs.xfs").arg("-V").output().is_err() {
-        return skipped!("needs mkfs.xfs");
-    }
-    if !in_own_namespaces() {
+    is_possible
+}
+
+#[test]
+fn a_pool_file_is_mounted_once_stays_allocated_grows_and_is_deleted() {
+    if !can_mount_pool_files() || !in_own_namespaces() {
         return;
     }
     let mut cluster = Cluster::of(1);

@@ -116,6 +116,15 @@ fn a_pull_resumes_and_creates_an_image_only_from_verified_content() {
         "needs a checksum",
     );
 
+    // Its conversion needs a temporary file, which the jail cannot create.
+    let packed = zstd::encode_all(&qcow2[..], 1).unwrap();
+    let (url, _) = serve(vec![ok(&packed)]);
+    let pull = format!(
+        "image pull {url}/packed.qcow2.zst --checksum {}",
+        hex(&SHA256, &packed)
+    );
+    assert_eq!(cluster.run(0, &pull)["sha256"], hex(&SHA256, &disk));
+
     // A VHD header without a disk cannot be converted, so only an earlier check reports the quota.
     let mut vhd = [0_u8; 1024];
     vhd[..8].copy_from_slice(b"conectix");

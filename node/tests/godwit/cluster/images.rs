@@ -12,9 +12,14 @@ use super::image_pulls::hex;
 use crate::support::names;
 
 impl Cluster {
-    /// The names of the files with images on a node.
+    /// The names of the files in a node's image store, without the digests of the images that it has.
     pub(super) fn images_on(&self, index: usize) -> Vec<String> {
-        names(&self.nodes[index].dir.join("disk-images"))
+        let all = names(&self.nodes[index].dir.join("disk-images"));
+        let is_digests = |name: &str| all.iter().any(|image| name == format!("{image}.digests"));
+        all.iter()
+            .filter(|name| *name != ".scrubbed" && !is_digests(name))
+            .cloned()
+            .collect()
     }
 }
 

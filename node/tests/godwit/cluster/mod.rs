@@ -4,9 +4,11 @@ mod admission;
 mod apply;
 mod apply_random;
 mod backups;
+mod bit_rot;
 mod boot_source;
 mod certificates;
 mod cloud_image;
+mod damaged_backups;
 mod dashboard;
 mod debian_hot_plug;
 mod debian_import;
@@ -46,6 +48,7 @@ mod notify;
 mod offline_migration;
 mod partitions;
 mod pid_namespace;
+mod pool_space;
 mod pools;
 mod post_copy;
 mod private;
@@ -446,8 +449,14 @@ impl Drop for Cluster {
                     eprintln!("--- {}\n{text}", log.display());
                 }
             }
-            // A small disk that a test has mounted there would keep the directory from being removed.
-            let _ = rustix::mount::unmount(&node.dir, rustix::mount::UnmountFlags::DETACH);
+            // A pool, or a small disk that a test has mounted there, would keep the directory from being removed.
+            let pools = std::fs::read_dir(node.dir.join("pool-files"))
+                .into_iter()
+                .flatten()
+                .flatten();
+            for path in pools.map(|pool| pool.path()).chain([node.dir.clone()]) {
+                let _ = rustix::mount::unmount(&path, rustix::mount::UnmountFlags::DETACH);
+            }
         }
     }
 }

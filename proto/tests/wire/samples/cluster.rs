@@ -29,6 +29,7 @@ mod certificates;
 mod commands;
 mod controls;
 mod damage;
+mod digests;
 mod growth;
 mod health;
 mod migration_resize;
@@ -78,6 +79,7 @@ pub(super) fn records() -> Vec<Sample> {
     samples.extend(migration_resize::records());
     samples.extend(origins::records());
     samples.extend(damage::records());
+    samples.extend(digests::records());
     samples.extend(replicas::records());
     samples.extend(rolls::records());
     samples.push(rolls::with_outage());

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use godwit_backup::calendar::{retained, time_zone};
-use godwit_backup::{DiskPlan, Parent, Repository, Snapshot, StoredFile, Writer};
+use godwit_backup::{
+    DiskPlan, Error, Parent, Repository, Snapshot, StoredFile, Writer, chunk_bytes,
+};
 use godwit_proto::api::DiskDefinition;
 use godwit_proto::cluster::TargetDamage;
 use godwit_system::size::bytes;
@@ -12,6 +14,7 @@ use jiff::{SignedDuration, Timestamp};
 use super::disks::Moment;
 use super::lost::Lost;
 use super::repository::{DEFINITION, tags, view};
+use super::verifier::{ChunkSums, ReuseMismatch};
 use super::{Daemon, damage};
 use crate::jobs::other_error;
 use crate::jobs::protocol::{
@@ -37,16 +40,28 @@ pub(super) fn run(
     if !files.is_empty() || !absent.is_empty() {
         damage::report(daemon, &[], &files, &absent)?;
     }
-    write(daemon, repository, &writer, disks, order).inspect_err(|_| writer.abandon())
+    let attempt = |order| write(daemon, repository, &writer, disks, order);
+    let written = match attempt(order.clone()) {
+        // Only a reading of everything tells whether the disk or the previous backup is wrong.
+        Ok(None) => attempt(BackupOrder {
+            full: true,
+            ..order
+        }),
+        written => written,
+    };
+    written
+        .and_then(|outcome| Ok(outcome.ok_or_else(|| other_error(ReuseMismatch))?))
+        .inspect_err(|_| writer.abandon())
 }
 
+/// `None` if the chunks of the previous backup do not add up to a digest.
 fn write(
     daemon: &Arc<Daemon>,
     repository: &Repository,
     writer: &Writer,
     disks: &Disks,
     mut order: BackupOrder,
-) -> Result<Outcome, JobError> {
+) -> Result<Option<Outcome>, JobError> {
     let is_in_chain = |snapshot: &Snapshot| {
         let both = order.chain.as_ref().zip(snapshot.tag(tags::POINT));
         both.is_some_and(|(chain, point)| point.starts_with(chain))
@@ -75,13 +90,25 @@ fn write(
         true => "backing up everything",
         false => "backing up changes",
     };
-    daemon.begin_step(step, plans.iter().map(DiskPlan::bytes_to_read).sum());
+    daemon.begin_step(
+        step,
+        plans.iter().map(|(_, plan)| plan.bytes_to_read()).sum(),
+    );
     let (mut files, mut untracked_bytes) = (Vec::new(), 0);
-    let planned = plans.into_iter().zip(&mut order.definition.disks);
-    for (index, (plan, disk)) in planned.enumerate() {
+    for ((index, plan), disk) in plans.into_iter().zip(&mut order.definition.disks) {
         let written = writer.write_disk(plan, &mut moment.disk(index), &|bytes| {
             daemon.advance(bytes);
-        })?;
+        });
+        let written = match written {
+            Err(Error::Disk(cause))
+                if cause
+                    .get_ref()
+                    .is_some_and(<dyn std::error::Error + Send + Sync>::is::<ReuseMismatch>) =>
+            {
+                return Ok(None);
+            }
+            written => written?,
+        };
         (disk.size_bytes, disk.data_bytes) = (moment.sizes[index], written.data_bytes);
         result.read_bytes += written.read_bytes;
         untracked_bytes += written.untracked_bytes;
@@ -90,13 +117,18 @@ fn write(
             size_bytes: disk.size_bytes,
             chunks: written.chunks,
         });
+        if let Some(ChunkSums { sums, .. }) = moment.verifiers[index].chunks.take() {
+            files.push(writer.write_sums(&sums_name(&disk.file), &sums)?);
+        }
     }
     let capture = moment.captured().map(|captured| captured.number);
-    moment.finish()?;
+    result.notes.extend(moment.finish()?);
     let point: Option<String> = daemon.ask(Question::MayCommit(capture))?;
 
     let definition = &order.definition;
     let json = serde_json::to_vec_pretty(definition).map_err(other_error)?;
+    // No disk can be restored without this file.
+    writer.end_pack()?;
     files.push(writer.write_file(DEFINITION, &json)?);
     let total = |bytes: fn(&DiskDefinition) -> u64| definition.disks.iter().map(bytes).sum::<u64>();
     let schedule = order.schedule.as_ref();
@@ -138,24 +170,37 @@ fn write(
             error.error.message.chars().take(500).collect::<String>()
         ));
     }
-    Ok(Outcome {
+    Ok(Some(Outcome {
         result,
         ..Outcome::default()
-    })
+    }))
 }
 
-/// Decides what to read of each disk, and releases the rest, which the VM then need not keep.
+/// The file with the [`ChunkSums`] of a disk.
+fn sums_name(disk_file: &str) -> String {
+    format!("{disk_file}.sums")
+}
+
+/// Decides what to read of each disk, and releases the rest, which the VM then need not keep. Each plan has the
+/// index of its disk.
 fn plan(
     writer: &Writer,
     moment: &mut Moment,
     (disks, order): (&Disks, &BackupOrder),
     mut base: Option<(Parent, KnownChanges)>,
     reads_all: bool,
-) -> Result<Vec<DiskPlan>, JobError> {
+) -> Result<Vec<(usize, DiskPlan)>, JobError> {
     let mut plans = Vec::new();
-    for (index, ((id, _), disk)) in disks.files.iter().zip(&order.definition.disks).enumerate() {
-        let size_bytes = moment.sizes[index];
-        let (mut file, mut lookups) = (None, Vec::new());
+    for (index, (id, volume)) in disks.files.iter().enumerate() {
+        let (size_bytes, name) = (moment.sizes[index], godwit_api::disk_file_name(id));
+        // The definition lacks the disk of an attached backup.
+        let Some(disk) = order.definition.disks.iter().find(|disk| disk.file == name) else {
+            moment.skip(index, 0..size_bytes)?;
+            continue;
+        };
+        let (mut file, mut lookups, mut sums) = (None, Vec::new(), None);
+        let (step, has_digests) = (chunk_bytes(size_bytes), volume.digests.is_some());
+        let count = size_bytes.div_ceil(step) as usize;
         if let Some((parent, known)) = &mut base
             && let Some(exited) = known
                 .exited
@@ -170,16 +215,40 @@ fn plan(
                 .files
                 .extract_if(.., |file| file.name == disk.file)
                 .next();
+            let stored = parent
+                .files
+                .iter()
+                .find(|file| file.name == sums_name(&disk.file));
+            let found = stored
+                .filter(|_| has_digests)
+                .map(|file| writer.read_sums(file));
+            sums = found
+                .transpose()?
+                .flatten()
+                .filter(|sums| sums.len() == count);
         }
+        // The first backup after an upgrade reads everything, because its parent has no sums.
+        let reads_all = reads_all || has_digests && sums.is_none();
         let plan = writer.plan(
             size_bytes,
             file,
             |range| lookups.iter().any(|has_changed| has_changed(&range)),
             reads_all,
         );
-        plan.skipped()
-            .try_for_each(|range| moment.skip(index, range))?;
-        plans.push(plan);
+        let mut chunks = ChunkSums {
+            sums: vec![0; count],
+            is_reused: vec![false; count],
+        };
+        for range in plan.skipped() {
+            for chunk in (range.start / step) as usize..range.end.div_ceil(step) as usize {
+                let sum = sums.as_ref().map_or(0, |sums| sums[chunk]);
+                (chunks.sums[chunk], chunks.is_reused[chunk]) = (sum, true);
+            }
+            moment.skip(index, range)?;
+        }
+        let verifier = &mut moment.verifiers[index];
+        (verifier.chunk_bytes, verifier.chunks) = (step, has_digests.then_some(chunks));
+        plans.push((index, plan));
     }
     Ok(plans)
 }

@@ -8,19 +8,23 @@ use std::sync::Arc;
 
 use godwit_backup::Chunk;
 use godwit_control_plane::state::ClonePlan;
-use godwit_storage::VolumeFile;
+use godwit_digests::Table;
 use godwit_storage::live_clone::{CANNOT_SHARE, can_clone_into, replace_range, share_data};
+use godwit_storage::{EmergencySpace, VolumeFile};
 
 use super::disks::{Moment, read_file};
 use super::output::NewVolume;
 use super::{Daemon, space};
 use crate::jobs::protocol::{
-    Disks, Identity, JobError, Outcome, Output, Question, Report, SLOW_COPY_BYTES,
+    CopyPurpose, Disks, Identity, JobError, Outcome, Output, Question, Report, SLOW_COPY_BYTES,
 };
 
 pub(super) const CHUNK_BYTES: u64 = 1 << 20;
 /// The nominal size of a copy that shares blocks. It makes the VM's overwrites take space, so it must not begin in the reserve.
-const CLONE_BYTES: u64 = 1 << 20;
+pub(super) const CLONE_BYTES: u64 = 1 << 20;
+
+/// Leaves room for the notes of the daemon, within the limit of a job.
+const MAX_NOTES: usize = 8;
 
 /// Passes the chunks that have data to `write`, and returns how many bytes those are.
 pub(super) fn each_chunk(
@@ -51,8 +55,14 @@ pub(super) fn run(
     disks: &Disks,
     outputs: &[Output],
     identity: Option<&Identity>,
-    is_rollback: bool,
+    purpose: CopyPurpose,
 ) -> Result<Outcome, JobError> {
+    let is_rollback = purpose == CopyPurpose::Rollback;
+    // Even the test whether a pool shares blocks needs a little space.
+    let pools = outputs
+        .iter()
+        .filter_map(|output| output.file.path.parent().filter(|_| !output.file.is_shared));
+    let released = Vec::from_iter(pools.map(EmergencySpace::release_if_full));
     let files: Vec<Option<File>> = disks
         .files
         .iter()
@@ -63,6 +73,7 @@ pub(super) fn run(
         .zip(outputs)
         .map(|(file, output)| file.as_ref().filter(|file| can_share(file, &output.file)))
         .collect();
+    let released = is_rollback.then_some(released);
     check_space(daemon, &files, &shared, outputs, is_rollback)?;
 
     let memory = (outputs.len() > disks.files.len())
@@ -108,6 +119,7 @@ pub(super) fn run(
             outcome.shared_bytes += space::allocated(&volume.file);
         }
     }
+    drop(released);
     // After the last clone, and before a read makes the process forget a block.
     let cloned: Vec<usize> = daemon.receive()?;
     for (index, file) in shared.iter().enumerate() {
@@ -119,6 +131,15 @@ pub(super) fn run(
     }
     for (index, (volume, &size_bytes)) in volumes.iter().zip(&outcome.sizes).enumerate() {
         let write = |offset, bytes: &[u8]| volume.write(offset, bytes);
+        let is_cloned = shared.get(index).is_some_and(Option::is_some);
+        let known = moment
+            .verifiers
+            .get(index)
+            .map(|verifier| verifier.expected.clone());
+        volume.set_digests(
+            known.unwrap_or_default(),
+            (!is_cloned).then_some(size_bytes),
+        );
         outcome.result.read_bytes += match (shared.get(index), &memory) {
             (None, Some(memory)) => each_chunk(
                 daemon,
@@ -139,6 +160,18 @@ pub(super) fn run(
                 write,
             )?,
         };
+    }
+    // The VM need not keep its old blocks while the clones are verified.
+    let mut verifiers = std::mem::take(&mut moment.verifiers);
+    moment.finish()?;
+    for (index, (volume, &size_bytes)) in volumes.iter().zip(&outcome.sizes).enumerate() {
+        if let Some(verifier) = verifiers.get_mut(index) {
+            if shared[index].is_some() && purpose != CopyPurpose::Snapshot {
+                verifier.check_clone(daemon, &volume.file)?;
+            }
+            outcome.result.notes.extend(verifier.finish(daemon)?);
+            outcome.result.notes.truncate(MAX_NOTES);
+        }
         if let Some(identity) = identity.filter(|_| size_bytes <= ClonePlan::MAX_CLOUD_INIT_BYTES) {
             let mut content = vec![0; size_bytes as usize];
             volume.file.read_exact_at(&mut content, 0)?;
@@ -148,10 +181,12 @@ pub(super) fn run(
                 &identity.hostname,
             ) {
                 volume.file.write_all_at(&content, 0)?;
+                let mut table = Table::of_zeros(size_bytes);
+                table.add(0, &content);
+                volume.set_digests(table, None);
             }
         }
     }
-    moment.finish()?;
     for volume in &volumes {
         outcome.result.stored_bytes += volume.finish()?;
     }
@@ -233,7 +268,7 @@ fn restore_regions(moment: &mut Moment, index: usize, to: &File) -> io::Result<u
         .filter(has_changed)
     {
         let chunk = &mut buffer[..(range.end - range.start) as usize];
-        if moment.read(index, range.start, chunk)? != Chunk::Data {
+        if moment.read_unverified(index, range.start, chunk)? != Chunk::Data {
             chunk.fill(0);
         }
         replace_range(to, range.start, chunk)?;
@@ -264,8 +299,8 @@ pub(super) fn export(
         |offset, buffer| moment.read(index, offset, buffer),
         write,
     )?;
-    let result = moment.result.clone();
-    moment.finish()?;
+    let mut result = moment.result.clone();
+    result.notes.extend(moment.finish()?);
     Ok(Outcome {
         result,
         sizes: vec![size_bytes],

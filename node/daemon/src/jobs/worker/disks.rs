@@ -20,11 +20,14 @@ use godwit_storage::live_clone::replace_range;
 use rustix::fs::SeekFrom;
 
 use super::copy::CHUNK_BYTES;
+use super::verifier::Verifier;
 use super::{Daemon, space};
 use crate::host::clock::now_millis;
 use crate::jobs::printable;
 use crate::jobs::protocol::{Disks, JobError};
 
+/// A job has a limit on its notes.
+const MAX_DAMAGE_NOTES: usize = 4;
 const SECTOR_BYTES: u64 = 512;
 /// How long a capture is retried while the state of the VM's process does not allow it.
 const CAPTURE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -55,6 +58,21 @@ enum Reader {
     Process(CaptureReader, Captured),
 }
 
+impl Reader {
+    fn read(&mut self, disk: usize, offset: u64, buffer: &mut [u8]) -> io::Result<Chunk> {
+        match self {
+            Self::Files(files) => files[disk]
+                .as_ref()
+                .map_or(Ok(Chunk::ZerosUntil(u64::MAX)), |file| {
+                    read_file(file, offset, buffer)
+                }),
+            Self::Process(reader, _) => Ok(reader
+                .read(disk, offset, buffer)?
+                .map_or(Chunk::Data, Chunk::ZerosUntil)),
+        }
+    }
+}
+
 /// The disks at one moment.
 pub(super) struct Moment {
     daemon: Arc<Daemon>,
@@ -62,6 +80,7 @@ pub(super) struct Moment {
     /// Where the process keeps what the VM overwrites.
     scratch: Vec<File>,
     pub(super) sizes: Vec<u64>,
+    pub(super) verifiers: Vec<Verifier>,
     /// When it was taken, and how.
     pub(super) result: JobResult,
 }
@@ -78,7 +97,19 @@ impl Moment {
             ..JobResult::default()
         };
         let mut scratch = Vec::new();
-        let (reader, sizes) = match &disks.socket {
+        let files = Vec::from_iter(
+            disks
+                .files
+                .iter()
+                .map(|(_, file)| file.digests.and_then(|_| file.open(false).ok())),
+        );
+        let digests = |index: usize| {
+            let file = files[index].as_ref();
+            file.map(|file| disks.files[index].1.read_digests(file))
+                .unwrap_or_default()
+        };
+        let before = Vec::from_iter((0..files.len()).map(digests));
+        let (reader, sizes): (_, Vec<u64>) = match &disks.socket {
             None if memory.is_some() => {
                 let text = "the VM has stopped, so it has no memory";
                 return Err(CodedError::new(ErrorCode::WrongState, text).into());
@@ -138,13 +169,34 @@ impl Moment {
             }
         };
         result.taken_ms = Some(now_millis().as_millis());
-        Ok(Self {
+        let mut moment = Self {
             daemon: daemon.clone(),
             reader,
             scratch,
             sizes,
+            verifiers: Vec::new(),
             result,
-        })
+        };
+        for (index, mut table) in before.into_iter().enumerate() {
+            // A write erases a digest first, so one that was there before and after the capture is that of its content.
+            if disks.socket.is_some() {
+                table.intersect(&digests(index));
+            }
+            let size_bytes = moment.sizes[index];
+            let is_same = |file: &File| {
+                moment.is_of(index, file)
+                    && file.metadata().is_ok_and(|found| found.len() == size_bytes)
+            };
+            if !files[index].as_ref().is_some_and(is_same) {
+                table.0.clear();
+            }
+            moment.verifiers.push(Verifier::new(
+                disks.files[index].1.digests,
+                table,
+                size_bytes,
+            ));
+        }
+        Ok(moment)
     }
 
     /// Releases all disks but one, so that the VM need not keep their content.
@@ -175,16 +227,19 @@ impl Moment {
         buffer: &mut [u8],
     ) -> io::Result<Chunk> {
         self.daemon.check()?;
-        match &mut self.reader {
-            Reader::Files(files) => files[disk]
-                .as_ref()
-                .map_or(Ok(Chunk::ZerosUntil(u64::MAX)), |file| {
-                    read_file(file, offset, buffer)
-                }),
-            Reader::Process(reader, _) => Ok(reader
-                .read(disk, offset, buffer)?
-                .map_or(Chunk::Data, Chunk::ZerosUntil)),
-        }
+        let mut read = |offset, buffer: &mut [u8]| self.reader.read(disk, offset, buffer);
+        self.verifiers[disk].read(&self.daemon, &mut read, offset, buffer)
+    }
+
+    /// As [`Moment::read`], for a disk of which only some chunks are read. Nothing is verified.
+    pub(super) fn read_unverified(
+        &mut self,
+        disk: usize,
+        offset: u64,
+        buffer: &mut [u8],
+    ) -> io::Result<Chunk> {
+        self.daemon.check()?;
+        self.reader.read(disk, offset, buffer)
     }
 
     pub(super) fn skip(&mut self, disk: usize, range: Range<u64>) -> io::Result<()> {
@@ -243,11 +298,18 @@ impl Moment {
     }
 
     /// Releases the VM, and checks that what was read is valid: after a failed writeback, a scratch file reads as zeros.
-    pub(super) fn finish(self) -> io::Result<()> {
+    /// Returns what the user should know about damage.
+    pub(super) fn finish(mut self) -> io::Result<Vec<String>> {
         drop(self.reader);
-        self.scratch
-            .iter()
-            .try_for_each(|file| file.set_len(0).and_then(|()| file.sync_data()))
+        for file in &self.scratch {
+            file.set_len(0).and_then(|()| file.sync_data())?;
+        }
+        let mut notes = Vec::new();
+        for verifier in &mut self.verifiers {
+            notes.extend(verifier.finish(&self.daemon)?);
+        }
+        notes.truncate(MAX_DAMAGE_NOTES);
+        Ok(notes)
     }
 
     pub(super) const fn disk(&mut self, index: usize) -> Disk<'_> {

@@ -9,7 +9,7 @@ use std::os::unix::net::UnixStream;
 use std::process::{Command, Stdio};
 
 use godwit_backup::{Id, RandomAccess, Reader, Repository};
-use godwit_proto::api::{Failure, FileSearch};
+use godwit_proto::api::{Failure, FileRecord, FileSearch};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use serde_json::json;
 
@@ -19,7 +19,7 @@ use crate::jobs::protocol::JobError;
 /// Instead of a disk, this announces the reader's result: an `Option` of a `Failure`, in JSON.
 pub const FINISHED: u64 = u64::MAX;
 /// What works for every file system.
-pub const RESTORE_INSTEAD: &str = "run `godwit backup restore VM --name NEW --isolated`, then start that VM, or copy its disk with `godwit volume export`";
+pub const RESTORE_INSTEAD: &str = "read the disk in a VM with `godwit backup attach`, or run `godwit backup restore VM --name NEW --isolated`";
 const MAX_RESULT_BYTES: u64 = 256 << 10;
 
 pub(super) fn run(
@@ -29,11 +29,47 @@ pub(super) fn run(
     mut search: FileSearch,
 ) -> Result<Option<Failure>, JobError> {
     let reader = Reader::open(repository, backup)?;
+    if search.query.lost {
+        for disk in &search.disks {
+            let lost =
+                reader.restore_intact(reader.file(&disk.file)?, &|_, _| daemon.check(), &|_| {})?;
+            for range in &lost {
+                let record = json!(FileRecord::Lost(lost_range(&disk.file, range))).to_string();
+                let head = [
+                    &FileRecord::OFFSET.to_le_bytes()[..],
+                    &(record.len() as u32).to_le_bytes(),
+                ];
+                io::stdout().write_all(&[&head.concat(), record.as_bytes()].concat())?;
+            }
+            search.lost.push(lost);
+        }
+        io::stdout().flush()?;
+    }
+    search_in(daemon, &reader, search, Stdio::inherit())
+}
+
+/// A range of the disk with this file, for the user.
+pub(super) fn lost_range(file: &str, range: &std::ops::Range<u64>) -> String {
+    format!(
+        "bytes {} to {} of {}",
+        range.start,
+        range.end - 1,
+        file.trim_end_matches(".raw")
+    )
+}
+
+/// Runs the jailed reader, which writes to `output`.
+pub(super) fn search_in(
+    daemon: &Daemon,
+    reader: &Reader,
+    mut search: FileSearch,
+    output: Stdio,
+) -> Result<Option<Failure>, JobError> {
     for disk in &mut search.disks {
         disk.size_bytes = reader.file(&disk.file)?.size_bytes;
     }
     let names = Vec::from_iter(search.disks.iter().map(|disk| disk.file.as_str()));
-    let mut disks = RandomAccess::new(&reader, &names)?;
+    let mut disks = RandomAccess::new(reader, &names)?;
     let (socket, other) = UnixStream::pair()?;
     let mut child = Command::new("/proc/self/exe")
         .args(["look-at-disk", "--backup"])
@@ -41,6 +77,7 @@ pub(super) fn run(
         .env_clear()
         .env("TMPDIR", std::env::temp_dir())
         .stdin(OwnedFd::from(other))
+        .stdout(output)
         .stderr(Stdio::null())
         .spawn()?;
     let served = serve(daemon, &socket, &search, &mut disks);

@@ -5,14 +5,17 @@ mod copy;
 mod damage;
 mod disks;
 pub mod files;
+mod losses;
 mod lost;
 mod output;
+mod present;
 mod provenance;
 mod repository;
 mod restore_space;
 mod space;
 mod target;
 mod template;
+mod verifier;
 
 use std::io::{self, BufRead, BufReader, Write};
 use std::os::fd::AsFd;
@@ -46,6 +49,8 @@ struct Daemon {
     /// Held from a question until its answer, which another thread could otherwise receive.
     asking: Mutex<()>,
     is_gone: AtomicBool,
+    /// Whether the work continues without the daemon.
+    is_detached: AtomicBool,
     progress: Mutex<(JobProgress, Instant)>,
 }
 
@@ -79,12 +84,16 @@ fn carry_out(daemon: &Arc<Daemon>, order: Order) -> Result<Value, JobError> {
         Order::Backup(access, disks, order) => {
             json!(backup::run(daemon, &open(access)?, &disks, *order)?)
         }
-        Order::Restore(access, backup, outputs) => json!(repository::restore(
+        Order::Restore(access, backup, outputs, skips_damage) => json!(repository::restore(
             daemon,
             &open(access)?,
             backup,
-            &outputs
+            &outputs,
+            skips_damage
         )?),
+        Order::Present(access, backup, file, size_bytes) => {
+            json!(present::run(daemon, access, backup, file, size_bytes)?)
+        }
         Order::Verify { access, vm, backup } => json!(damage::verify(
             daemon,
             &open(access)?,
@@ -107,13 +116,13 @@ fn carry_out(daemon: &Arc<Daemon>, order: Order) -> Result<Value, JobError> {
             disks,
             outputs,
             identity,
-            is_rollback,
+            purpose,
         } => json!(copy::run(
             daemon,
             &disks,
             &outputs,
             identity.as_ref(),
-            is_rollback
+            purpose
         )?),
         Order::Export(disks, index) => json!(copy::export(daemon, &disks, index)?),
         Order::Template(disks, index, file) => json!(template::run(daemon, &disks, index, file)?),
@@ -129,6 +138,7 @@ impl Daemon {
             messages: messages.into(),
             asking: Mutex::default(),
             is_gone: AtomicBool::new(false),
+            is_detached: AtomicBool::new(false),
             progress: Mutex::new((JobProgress::default(), Instant::now())),
         });
         let own = daemon.clone();
@@ -141,8 +151,10 @@ impl Daemon {
                     .for_each(|line| drop(sender.send(line)));
                 own.is_gone.store(true, Ordering::Relaxed);
                 drop(sender);
-                thread::sleep(EXIT_TIMEOUT);
-                std::process::exit(1);
+                if !own.is_detached.load(Ordering::SeqCst) {
+                    thread::sleep(EXIT_TIMEOUT);
+                    std::process::exit(1);
+                }
             })?;
         Ok(daemon)
     }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use godwit_backup::{Error, Id, PruneOptions, PruneScope, Reader, Repository, Snapshot};
+use godwit_digests::Table;
 use godwit_proto::api::{Backup, BackupList, VmDefinition};
 use godwit_proto::cluster::JobResult;
 use godwit_proto::codes::{CodedError, ErrorCode};
@@ -104,6 +105,7 @@ pub(super) fn restore(
     repository: &Repository,
     backup: Id,
     outputs: &[(String, Output)],
+    skips_damage: bool,
 ) -> Result<Outcome, JobError> {
     let volumes = outputs
         .iter()
@@ -121,18 +123,47 @@ pub(super) fn restore(
         ..Outcome::default()
     };
     daemon.begin_step("restoring", outcome.sizes.iter().sum());
+    let mut lost = Vec::new();
     for (file, volume) in files.into_iter().zip(volumes) {
         volume.set_size(file.size_bytes)?;
-        reader
-            .restore(
+        volume.set_digests(Table::default(), Some(file.size_bytes));
+        let ranges = reader
+            .restore_intact(
                 file,
                 &|offset, bytes| daemon.check().and_then(|()| volume.write(offset, bytes)),
                 &|bytes| daemon.advance(bytes),
             )
             .map_err(failure)?;
+        if !ranges.is_empty() && !skips_damage {
+            let mut error = failure(reader.lost());
+            let fix = error
+                .error
+                .fix
+                .take()
+                .map(|fix| format!("{fix}; or "))
+                .unwrap_or_default();
+            error.error.fix =
+                Some(fix + "restore what is intact with `godwit backup restore --skip-damaged`");
+            return Err(error);
+        }
+        lost.push(ranges);
         outcome.result.stored_bytes += volume.finish()?;
     }
-    damage::report_files(daemon, &reader.bad_files())?;
+    if lost.iter().any(|ranges| !ranges.is_empty()) {
+        // This records the damage in the log.
+        drop(failure(reader.lost()));
+        let disks = outputs.iter().map(|(name, _)| name.as_str());
+        super::losses::describe(
+            daemon,
+            &reader,
+            backup,
+            &disks.collect::<Vec<_>>(),
+            lost,
+            &mut outcome.result,
+        );
+    } else {
+        damage::report_files(daemon, &reader.bad_files())?;
+    }
     Ok(outcome)
 }
 

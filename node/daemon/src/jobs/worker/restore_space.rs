@@ -50,7 +50,7 @@ pub(super) fn check(
             daemon.check()
         };
         reader
-            .restore(file, &count, &|bytes| daemon.advance(bytes))
+            .restore_intact(file, &count, &|bytes| daemon.advance(bytes))
             .map_err(|error| super::damage::failure(daemon, error))?;
         exact.push(total.into_inner());
     }

@@ -10,6 +10,7 @@ use godwit_storage::reserve_bytes;
 use godwit_system::size::bytes;
 
 use super::Daemon;
+use super::copy::CLONE_BYTES;
 use crate::jobs::protocol::{JobError, Question, Report};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -29,6 +30,11 @@ fn free(file: &File) -> Option<(u64, u64)> {
 
 pub(super) fn allocated(file: &File) -> u64 {
     file.metadata().map_or(0, |found| found.blocks() * 512)
+}
+
+/// The bytes that no other file shares.
+fn taken(file: &File) -> u64 {
+    godwit_system::extents::exclusive_bytes(file).unwrap_or(0)
 }
 
 fn device(file: &File) -> Option<u64> {
@@ -84,7 +90,7 @@ pub(super) fn watch(daemon: &Arc<Daemon>, file: &File, what: &'static str) -> st
     let (daemon, file) = (daemon.clone(), file.try_clone()?);
     let watch = move || {
         while free(&file).is_none_or(|(free, reserve)| {
-            free >= reserve || allocated(&file) <= free.min(NEGLIGIBLE_BYTES)
+            free >= reserve || taken(&file) <= free.clamp(CLONE_BYTES, NEGLIGIBLE_BYTES)
         }) {
             std::thread::sleep(POLL_INTERVAL);
         }

@@ -40,7 +40,7 @@ pub(super) fn run(
         |offset, bytes| image.write(offset, bytes),
     )?;
     // The digest also covers the holes, which takes long; the VM need not keep its old data meanwhile.
-    moment.finish()?;
+    result.notes.extend(moment.finish()?);
     result.stored_bytes = image.finish()?;
     // The guest has written these bytes, so they are never taken for another format, and their reader cannot change them.
     let written = output.file.open(false)?;

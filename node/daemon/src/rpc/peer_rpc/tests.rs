@@ -227,7 +227,7 @@ fn join_request(secret: [u8; 16]) -> JoinRequest {
 }
 
 /// The requests, and the outcome for each sender, in the order of [`ALL`].
-const TABLE: [(&str, &str); 56] = [
+const TABLE: [(&str, &str); 59] = [
     ("join", "xxxxx-+d"),
     ("raft append", "+vvmm-nv"),
     ("raft vote", "+vvmm-nv"),
@@ -281,6 +281,9 @@ const TABLE: [(&str, &str); 56] = [
     ("data receiver-key", "+++mm-nd"),
     ("data quorum-alert", "+++mm-nd"),
     ("data notify", "+++mm-nd"),
+    ("data region", "+++mm-nd"),
+    ("data pool-usage", "+++mm-nd"),
+    ("data data-usage", "+++mm-nd"),
     ("migration-token", "+++mm-n+"),
     ("renew-certificate", "+++mm-n+"),
     // A node that a recovery has removed must be able to learn that.
@@ -442,6 +445,11 @@ fn request(
         "data progress" => data(DataRequest::Progress(JobId::from_bytes([1; 16]))),
         "data guest-agent" => data(DataRequest::GuestAgent(guest)),
         "data export" => data(DataRequest::Export(volume)),
+        "data region" => data(DataRequest::Region(volume, 0)),
+        "data pool-usage" => data(DataRequest::PoolUsage(
+            godwit_proto::id::PoolId::from_bytes([1; 16]),
+        )),
+        "data data-usage" => data(DataRequest::DataUsage(vec![volume])),
         "data prepare-growth" => data(DataRequest::PrepareGrowth(volume, 512)),
         "data clone" => data(DataRequest::Clone(Box::new(CloneRequest {
             volume,

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use godwit_control_plane::state::State;
-use godwit_proto::cluster::Image;
+use godwit_digests::{Damage, Table};
+use godwit_proto::cluster::{Image, Pool};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{ImageId, NodeId};
 use godwit_proto::peer::{Peer, PeerRequest};
@@ -12,6 +13,7 @@ use godwit_storage::ImageReader;
 use super::Images;
 use crate::rpc::peer::peer_of;
 use crate::storage::transfer;
+use crate::threads::run_blocking;
 use godwit_peers::peers::Duplex;
 
 /// How long a node may take to begin to send.
@@ -29,6 +31,62 @@ impl Images {
         if let Some(file) = self.storage.open_image(image.id)? {
             return Ok(file);
         }
+        self.fetch_from_any(image).await
+    }
+
+    /// Replaces this node's file of an image with an intact one from another node. The damaged file stays until then.
+    pub(crate) async fn replace_damaged(
+        &self,
+        image: &Image,
+        damage: &Damage,
+    ) -> Result<(), CodedError> {
+        let fetch = self.fetch_of(image.id);
+        let _alone = fetch.lock().await;
+        self.fetch_from_any(image).await.map(drop).map_err(|cause| {
+            let (name, node) = (&image.meta.name, self.node_name(self.me));
+            let text = format!("image {name} is damaged on node {node} within {damage}, and no other node has delivered an intact copy");
+            let mut error = CodedError::new(ErrorCode::Disk, text);
+            error.causes = if cause.causes.is_empty() { vec![cause.message] } else { cause.causes };
+            error.with_fix(format!("check that node's disk, then delete image {name} and import it again"))
+        })
+    }
+
+    /// Opens an image after a check of what a volume in `pool` would get, with its digests (DIG-07).
+    pub(super) async fn open_verified(
+        &self,
+        image: &Image,
+        pool: &Pool,
+    ) -> Result<(ImageReader, Table), CodedError> {
+        let file = self.open_image(image).await?;
+        if !self.replica.with_state(State::has_level_5) {
+            return Ok((file, Table::default()));
+        }
+        let verify = async || {
+            let (storage, image, pool) = (self.storage.clone(), image.clone(), pool.clone());
+            let verified = run_blocking(move || storage.verify_image(&image, &pool)).await?;
+            verified.map_err(|error| CodedError::from_error(ErrorCode::Disk, &error))
+        };
+        let damage = match verify().await? {
+            Ok(table) => return Ok((self.open_image(image).await?, table)),
+            Err(damage) => damage,
+        };
+        tracing::warn!(
+            image = image.meta.name,
+            "an image is damaged within {damage}; fetching it again"
+        );
+        self.replace_damaged(image, &damage).await?;
+        let table = verify().await?.map_err(|damage| {
+            let text = format!(
+                "a new copy of image {} is damaged within {damage}",
+                image.meta.name
+            );
+            CodedError::new(ErrorCode::Disk, text).with_fix("check this node's disk and memory")
+        })?;
+        Ok((self.open_image(image).await?, table))
+    }
+
+    /// The caller has the image's lock.
+    async fn fetch_from_any(&self, image: &Image) -> Result<ImageReader, CodedError> {
         let mut causes = Vec::new();
         for peer in self
             .replica

@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 use data_encoding::HEXLOWER;
 use godwit_api::{Pull, StoredImage};
 use godwit_image::checksum::{Checksum, published_digest};
-use godwit_image::{ImageError, Limits, Source, inspect, inspect_system, to_raw_without_qemu};
+use godwit_image::jailed::{self, Rejection};
+use godwit_image::{ImageError, Source, inspect_system};
 use godwit_proto::api::{Provisioning, PullPhase};
 use godwit_proto::cluster::Resources;
 use godwit_proto::codes::{CodedError, ErrorCode};
@@ -21,8 +22,6 @@ use super::{Images, UNDECIDED};
 use crate::storage::retention::reclaim_on;
 use crate::threads::locked;
 
-/// The same limit as that of `godwit image import`.
-const MAX_DISK_BYTES: u64 = 16 << 40;
 /// The space that must be available to continue work of unknown size.
 const STEP_BYTES: u64 = 2 << 20;
 const LOCK_POLL: Duration = Duration::from_millis(250);
@@ -32,8 +31,9 @@ impl Images {
     pub(super) fn pull(&self, pull: &Pull) -> Result<StoredImage, CodedError> {
         let download = self.download(pull)?;
         // The conversion reports an unreadable file. A compressed raw disk has no known size until then.
-        if let Ok(info) = inspect(&source(download.file())?)
-            && let Some(size_bytes) = info.virtual_size
+        let scratch = download.directory();
+        if let Ok(info) = jailed::inspect(download.file(), &scratch)
+            && let Some(size_bytes) = info.size_bytes
         {
             self.check_quota(pull, size_bytes)?;
         }
@@ -42,7 +42,10 @@ impl Images {
         drop(download);
         self.check_quota(pull, size_bytes)?;
         let disk = source(image.file())?;
-        let (startup, provisioning) = match inspect(&disk).ok().and_then(|info| info.cd_startup()) {
+        let (startup, provisioning) = match jailed::inspect(image.file(), &scratch)
+            .ok()
+            .and_then(|info| info.cd_startup)
+        {
             None => inspect_system(image.file()),
             cd => (cd, Provisioning::default()),
         };
@@ -115,15 +118,11 @@ impl Images {
         download: &DownloadFile,
         disk: &File,
     ) -> Result<u64, CodedError> {
-        let limits = Limits {
-            disk_bytes: MAX_DISK_BYTES,
-            scratch: download.directory(),
-        };
         let mut space = Ok(());
-        let size = to_raw_without_qemu(
-            &source(download.file())?,
+        let size = jailed::convert(
+            download.file(),
             disk,
-            &limits,
+            &download.directory(),
             &mut |done, total| {
                 if let Err(error) = self.check_space(download, 0) {
                     space = Err(error);
@@ -134,11 +133,11 @@ impl Images {
         );
         space?;
         size.map_err(|error| match error {
-            ImageError::Outside { .. } => invalid(
+            Rejection::BackingFile => invalid(
                 "an image with a backing file cannot be pulled",
                 "download both files, and use `godwit image import --follow-backing`",
             ),
-            other => other.into(),
+            Rejection::Other(failure) => failure.into(),
         })
     }
 

@@ -107,11 +107,15 @@ impl Images {
             CodedError::new(ErrorCode::NotFound, text)
         })?;
         let content = match volume.source {
-            VolumeSource::Image(id) => InitialContent::Image {
-                id,
-                image: self.open_image(&self.image(id)?).await?,
-                size_bytes: volume.size_bytes,
-            },
+            VolumeSource::Image(id) => {
+                let (image, digests) = self.open_verified(&self.image(id)?, &pool).await?;
+                InitialContent::Image {
+                    id,
+                    image,
+                    size_bytes: volume.size_bytes,
+                    digests,
+                }
+            }
             VolumeSource::Seed(seed) => InitialContent::Seed(seed),
         };
         let (images, id) = (self.clone(), volume.id);

@@ -4,6 +4,7 @@
 mod hang;
 mod local_writer;
 mod primary_check;
+mod recording;
 mod seeding;
 mod server_process;
 mod subscriptions;
@@ -25,6 +26,7 @@ use godwit_storage::Storage;
 use tokio::sync::watch;
 use tokio::task::{JoinSet, spawn_blocking};
 
+pub(crate) use self::recording::CONCURRENT_RECORDINGS;
 use self::server_process::ServerProcess;
 use self::supervisor::Supervisor;
 use crate::consensus::cluster_log::ClusterLog;
@@ -45,6 +47,8 @@ pub(crate) struct Replicas {
     pub(crate) dir: PathBuf,
     /// The version at which each volume's writer on this node has reported that its replicas are equal.
     pub(crate) equal: watch::Sender<BTreeMap<VolumeId, u64>>,
+    /// The turns at recording digests.
+    pub(crate) recordings: Arc<tokio::sync::Semaphore>,
     /// Whether the servers of the previous daemon are replaced, so that they run the installed binary.
     pub(crate) replaces_servers: bool,
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use godwit_control_plane::state::State;
 use godwit_control_plane::volumes::{ReplicaAction, Seed, seeds, shares_blocks};
 use godwit_proto::cluster::{
     ObjectRef, Pool, ReplicaId, ReplicaProblem, Replication, SyncState, Volume, VolumeReplica,
@@ -56,7 +57,7 @@ impl Seeding {
         // A migration has its own guard.
         if replica.replaces.is_none() {
             *pause = SPACE_INTERVAL.min(*pause);
-            storage.check_resync_space(pool)?;
+            storage.check_resync_space(pool, volume, replica)?;
         }
         let mut seeded = None;
         if !replica.is_created && storage.can_seed(pool, volume, replica) {
@@ -77,6 +78,19 @@ impl Seeding {
         }
         storage.check_seeded_replica(pool, volume, replica, seeded.as_ref())
     }
+}
+
+/// The space that a new replica must give back to the VMs of its pool (POOL-09). A migration has its own guard.
+pub(super) fn bytes_to_yield(
+    node: &Replicas,
+    (pool, volume, replica): (&Pool, &Volume, &VolumeReplica),
+    pause: &mut Duration,
+) -> Option<u64> {
+    let is_copying =
+        replica.sync == SyncState::New && replica.is_created && replica.replaces.is_none();
+    (is_copying && node.log.with_state(State::has_level_5)).then_some(())?;
+    *pause = SPACE_INTERVAL.min(*pause);
+    node.storage.bytes_to_yield(pool, volume)
 }
 
 /// Sends a clone of the first seed that works, if any does.

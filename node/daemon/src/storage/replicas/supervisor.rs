@@ -25,6 +25,7 @@ use tokio::time::{sleep, timeout};
 use super::hang::{DeviceActivity, HangDetector};
 use super::local_writer::{LocalWriter, is_used_by_vm};
 use super::primary_check::PrimaryCheck;
+use super::recording::Recording;
 use super::seeding::Seeding;
 use super::subscriptions::Subscriptions;
 use super::{Replicas, ServerProcess};
@@ -45,6 +46,7 @@ pub(super) struct Supervisor {
     node: Arc<Replicas>,
     servers: BTreeMap<ReplicaId, ServerProcess>,
     seeding: Seeding,
+    recording: Recording,
     /// Why a process could not use a replica, and when.
     failures: BTreeMap<ReplicaId, (String, Instant)>,
     /// Whether a replica's files were copied by hand or had a read error, and no scrub has begun since.
@@ -77,6 +79,7 @@ impl Supervisor {
             node,
             servers,
             seeding: Seeding::default(),
+            recording: Recording::default(),
             failures: BTreeMap::new(),
             needs_scrub: false,
             voting_term: 0,
@@ -162,13 +165,15 @@ impl Supervisor {
             return (Vec::new(), None);
         };
         let (me, is_erasing) = (self.node.me, desired.volume.erasing);
-        // A single replica needs a server only for a scrub, or to confirm that it works, so that the others can be deleted.
+        // A single replica needs a server only for a scrub, for its digests, or to confirm that it works, so that the others can be deleted.
         let must_confirm = replication.writer.epoch.is_none()
             && !replication.is_primary_confirmed()
             && !replication.removed.is_empty();
         let must_scrub = replication.writer.epoch.is_none() && replication.scrub.is_requested;
+        let must_record = self.recording.update(&self.node, desired, replication);
         let needs_server =
-            (replication.replicas.len() > 1 || must_confirm || must_scrub) && !is_erasing;
+            (replication.replicas.len() > 1 || must_confirm || must_scrub || must_record)
+                && !is_erasing;
         let unneeded = self.servers.extract_if(.., |id, _| {
             !needs_server || replication.replica(*id).is_none()
         });
@@ -231,6 +236,10 @@ impl<'a> Pass<'a> {
         };
         let (id, writer) = (replica.id, self.replication.writer);
         let (node, files) = (&self.supervisor.node, (pool, &self.desired.volume, replica));
+        if let Some(bytes) = super::seeding::bytes_to_yield(node, files, &mut self.pause) {
+            self.stop_server(id);
+            return self.changes.push(ReplicaChange::Yield(id, bytes));
+        }
         let is_in_use =
             writer.replica == id && writer.epoch.is_some() && self.replication.replicas.len() > 1;
         let checked = match is_in_use {
@@ -429,6 +438,12 @@ impl<'a> Pass<'a> {
             files: None,
             problems: self.problems.clone(),
             may_detach: self.supervisor.node.log.with_state(State::has_level_5),
+            digests: self.supervisor.recording.order(
+                self.desired
+                    .pools
+                    .iter()
+                    .any(|pool| pool.id == volume.pool && pool.options.verify_reads),
+            ),
         };
         // A process of format version 3 lets the primary win, which is harmless only for the new copy of a migration.
         let writer = replication.writer;
@@ -448,6 +463,12 @@ impl<'a> Pass<'a> {
                 equal.extend(status.equal_version.map(|version| (volume.id, version)));
             });
             self.supervisor.needs_scrub |= status.needs_scrub;
+            if status
+                .wants_to_record
+                .is_some_and(|wants| self.supervisor.recording.set_wanted(wants))
+            {
+                self.pause = BUSY_INTERVAL;
+            }
             self.check_stall(&mut status);
             if status.has_generations {
                 self.supervisor.voting_term = writer.term;

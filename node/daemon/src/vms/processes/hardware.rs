@@ -180,8 +180,20 @@ impl Guests {
         volumes: &Volumes,
         disk: &MachineDisk,
     ) -> Result<(NewDevice, std::fs::File), CodedError> {
-        let has_replicas =
-            volumes.prepare_plug(subject.revision, disk.volume, subject.guest.epoch)?;
+        // The file stays usable once it is open.
+        let (has_replicas, _attachment) = match disk.is_backup() {
+            true => Handle::current().block_on(async {
+                volumes.catch_up(subject.revision).await?;
+                Ok::<_, CodedError>((
+                    false,
+                    Some(volumes.present(disk, &subject.dir, true).await?),
+                ))
+            })?,
+            false => (
+                volumes.prepare_plug(subject.revision, disk.volume, subject.guest.epoch)?,
+                None,
+            ),
+        };
         let mut spec = spec::disk(disk, &subject.dir, &self.storage, LocalCopy::Current)?;
         spec.set_queue_count(spec::queues(&subject.guest.machine));
         let file = open_disk_file(&spec).map_err(|error| {

@@ -86,7 +86,7 @@ pub(super) fn disk(
     storage: &Storage,
     copy: LocalCopy<'_>,
 ) -> Result<DiskSpec, CodedError> {
-    let path = match disk.is_rbd() {
+    let path = match disk.is_presented() {
         true => Storage::rbd_disk_path(disk, dir, copy)?,
         false => storage.disk_path(disk, copy)?,
     };

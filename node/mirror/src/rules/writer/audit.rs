@@ -100,8 +100,10 @@ impl<M: Medium> Writer<M> {
 
     /// Records direct writes to `ranges`. `false` if they must go through the writer instead.
     pub(super) fn note_direct_writes(&mut self, ranges: &[Range<u64>]) -> bool {
-        // An audit begins when no direct write is in flight. Only those reach the end of an enlarged file.
-        if self.is_audit_due() && ranges.iter().all(|range| range.end <= self.size()) {
+        // An audit or a batch begins when no direct write is in flight. Only those reach the end of an enlarged file.
+        if (self.is_audit_due() || self.is_batch_due())
+            && ranges.iter().all(|range| range.end <= self.size())
+        {
             return false;
         }
         let mut regions = ranges.iter().map(Replica::<M>::regions_of);

@@ -68,10 +68,13 @@ enum Task {
         span: Span,
         seed: u64,
         limit: u64,
+        needs_sums: bool,
     },
     /// With the number of failed syncs before the generation was written.
     Round(DataGeneration, u64),
     Audit(Range<u64>),
+    /// With the number of its batch.
+    Record(u64, Range<u64>),
     /// Syncs a primary that returns after a hang.
     Return,
     Grow {
@@ -101,11 +104,17 @@ impl<M: Medium> Job<M> {
                 .and_then(|()| self.primary.sync())
                 .map(|()| Outcome::Synced),
             Task::Compare {
-                span, seed, limit, ..
+                span,
+                seed,
+                limit,
+                needs_sums,
+                ..
             } => span
-                .compare(&self.primary, *seed, *limit)
+                .compare(&self.primary, *seed, *limit, *needs_sums)
                 .map(Outcome::Compared),
-            Task::Audit(left) => Finding::read(&self.primary, left).map(Outcome::Audited),
+            Task::Audit(left) | Task::Record(_, left) => {
+                Finding::read(&self.primary, left).map(Outcome::Audited)
+            }
             Task::Round(_, failures) => self
                 .primary
                 .sync_metadata_since(*failures)
@@ -146,6 +155,7 @@ impl<M: Medium> Writer<M> {
             return self.advance_return(now).then(|| self.job(Task::Return));
         }
         self.begin_audit(now);
+        self.begin_batch(now);
         if self.failure.is_some() || self.catch_up.is_some() || self.peers.is_empty() {
             return self.next_reading(now);
         }
@@ -174,13 +184,16 @@ impl<M: Medium> Writer<M> {
             .or_else(|| self.next_reading(now))
     }
 
-    /// The next job of an audit, if one is due. It may run during direct writes.
+    /// The next job of an audit or a batch of digests, if one is due. It may run during direct writes.
     pub fn next_reading(&mut self, now: Duration) -> Option<Job<M>> {
         if self.is_detached() {
             return None;
         }
-        let left = self.advance_audit(now)?;
-        Some(self.job(Task::Audit(left)))
+        let task = match self.advance_batch(now) {
+            Some((number, left)) => Task::Record(number, left),
+            None => Task::Audit(self.advance_audit(now)?),
+        };
+        Some(self.job(task))
     }
 
     /// The job that grows the volume, if it is due. It may run during direct writes.
@@ -203,6 +216,7 @@ impl<M: Medium> Writer<M> {
             .then_some(Duration::ZERO)
             .or_else(|| self.comparable().map(|(peer, _)| peer.next_at))
             .or_else(|| self.next_reading_at())
+            .or_else(|| self.next_batch_step_at())
     }
 
     /// Takes the result of a job.
@@ -225,6 +239,9 @@ impl<M: Medium> Writer<M> {
                 self.note_round();
             }
             (Err(error), Task::Compare { span, .. }) => self.comparison_failed(span, error, now),
+            (Ok(Outcome::Audited(finding)), Task::Record(number, left)) => {
+                self.take_reading(*number, left, finding, now);
+            }
             (Ok(Outcome::Audited(finding)), _) => self.take_finding(finding, now),
             (Err(error), _) => self.primary_failed(&error, now),
             // Sending what was read would undo the guest's write, and skipping a hole would miss it. No write can interfere now.
@@ -299,9 +316,14 @@ impl<M: Medium> Writer<M> {
             span: span.clone(),
             seed: self.seed,
             limit,
+            needs_sums: self.is_verified_copy(peer),
         };
         self.background.written = Some(Vec::new());
         Some(task)
+    }
+
+    fn is_verified_copy(&self, peer: &Peer) -> bool {
+        self.verification.is_enabled && peer.stage == Stage::Resyncing && !peer.was_complete()
     }
 
     fn repair(&mut self, link: LinkId, found: Difference, now: Duration) {
@@ -319,6 +341,13 @@ impl<M: Medium> Writer<M> {
         };
         pass.advance(found.read.end);
         pass.skip_hole(self.primary.medium());
+        if pass.is_recording {
+            peer.next_at = self.recorder.pace(now);
+            for change in &found.repairs {
+                self.reject_reading(&change.range());
+            }
+            return self.advance_pass(index);
+        }
         let compared = 0..pass.compared();
         let to_save = match can_retain && peer.was_complete() && !peer.is_legacy {
             true => peer.obsolete.uncovered::<M>(&found.repairs),
@@ -387,6 +416,9 @@ impl<M: Medium> Writer<M> {
         });
         let behind_at = rate.map_or(now, |_| peer.next_at + BURST / 2);
         peer.share.note_progress(work, behind_at, now);
+        if self.is_verified_copy(&self.peers[index]) {
+            self.verify_copy(index, &found.sums);
+        }
         self.advance_pass(index);
     }
 
@@ -402,6 +434,7 @@ impl<M: Medium> Writer<M> {
         if let Some(pass) = peer
             .pass
             .take_if(|pass| pass.is_finished() && peer.suspect.is_none())
+            && !pass.is_recording
         {
             if !peer.is_legacy {
                 peer.send(Request::Generation(self.generations.current));

@@ -178,7 +178,7 @@ impl<M: Medium> Writer<M> {
         let can_retain = self.can_retain();
         let (peer, seed) = (&mut self.peers[index], self.seed);
         if let Some(span) = catch_up.pass.ready().filter(|_| catch_up.wanted.is_empty()) {
-            let found = span.compare(self.primary.medium(), seed, u64::MAX)?;
+            let found = span.compare(self.primary.medium(), seed, u64::MAX, false)?;
             if !catch_up.may_overwrite && !found.repairs.is_empty() {
                 self.retain_unconfirmed(index, now);
                 return Ok(true);

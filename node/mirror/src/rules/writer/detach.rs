@@ -305,6 +305,7 @@ impl<M: Medium> Writer<M> {
                     replica,
                     version,
                     bytes: 0,
+                    damage: None,
                 })
             }
             _ => None,

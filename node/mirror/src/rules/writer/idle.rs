@@ -13,6 +13,9 @@ impl<M: Medium> Writer<M> {
             && !self.is_growing()
             && !self.primary.digests.has_withheld()
             && !self.read_repairs.is_active()
+            && !self.verification.is_active()
+            && !self.is_recording()
+            && !self.is_batch_due()
             && self.next_job_at().is_none()
             && self.peers.iter().all(|peer| {
                 peer.stage == Stage::Synced

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use godwit_proto::cluster::{Replication, WriterReport};
+use godwit_proto::cluster::{Replication, SyncState, WriterReport};
 
 use super::{Medium, Pass, Peer, Stage, Writer};
 
@@ -53,7 +53,8 @@ impl<M: Medium> Writer<M> {
                 peer.next_at = now;
             }
             if let (Some(scrub), Stage::Synced) = (&mut peer.pass, peer.stage) {
-                scrub.is_canceled |= view.scrub.canceled > self.view.scrub.canceled;
+                scrub.is_canceled |=
+                    view.scrub.canceled > self.view.scrub.canceled && !scrub.is_recording;
             }
             peer.logged = logged.clone();
         }
@@ -105,6 +106,7 @@ impl<M: Medium> Writer<M> {
         {
             self.write_failed(&error, now);
         }
+        self.tick_recorder(now);
         self.check_copy_marks(now);
         self.update_record(false);
     }
@@ -228,8 +230,14 @@ impl<M: Medium> Writer<M> {
             return reports;
         }
         reports.extend(own);
+        let mismatch = self.verification.take_report(now);
         // Until the primary has grown, a copy lacks what direct writes have put past its size.
         let may_admit = !view.is_handover_open && !self.is_growing() && !self.is_detached();
+        // A first copy waits until what it has found is repaired, or the log has the conflict.
+        let (is_verified, damage) = (
+            !self.verification.is_active() && self.report_conflict().is_none(),
+            self.copy_damage(),
+        );
         for peer in &mut self.peers {
             let (replica, version, bytes) = (peer.logged.id, view.version, peer.resync_bytes);
             if let Some(reason) = peer.dropping.clone() {
@@ -244,12 +252,17 @@ impl<M: Medium> Writer<M> {
                 }
             } else if peer.divergence.is_some() && !peer.logged.is_discarded {
                 reports.extend(peer.divergence.clone());
-            } else if peer.stage == Stage::Synced && may_admit && !peer.has_copy_marks() {
+            } else if peer.stage == Stage::Synced
+                && may_admit
+                && !peer.has_copy_marks()
+                && (is_verified || peer.was_complete())
+            {
                 peer.is_proposed = true;
                 reports.push(WriterReport::Admit {
                     replica,
                     version,
                     bytes,
+                    damage: damage.filter(|_| peer.logged.sync == SyncState::New),
                 });
             } else if now >= peer.progress_at + PROGRESS_INTERVAL
                 && let Some(percent) = peer.pass.as_ref().map(Pass::percent::<M>)
@@ -266,6 +279,7 @@ impl<M: Medium> Writer<M> {
         }
         reports.extend(self.report_conflict());
         reports.extend(self.report_damage());
+        reports.extend(mismatch);
         if !self.is_detached() && self.is_scrub_finished() {
             reports.push(WriterReport::Scrubbed {
                 count: view.scrub.count,
@@ -294,7 +308,8 @@ impl<M: Medium> Writer<M> {
         let bytes = members.map(|peer| peer.unreported_bytes).max()?;
         // Reporting only when the amount has doubled limits the log entries for a badly damaged replica.
         let is_news = bytes > 0 && bytes / 2 >= scrub.found_bytes.unwrap_or(0);
-        let is_due = is_news && (scrub.is_requested || scrub.canceled.is_some());
+        let is_due = is_news
+            && (scrub.is_requested || scrub.canceled.is_some() || self.copy_damage().is_some());
         is_due.then_some(WriterReport::Conflict {
             count: scrub.count,
             bytes,

@@ -20,7 +20,9 @@ mod marks;
 mod membership;
 mod prediction;
 mod read_repair;
+mod recorder;
 mod remote_reads;
+mod verification;
 mod vote;
 
 use std::collections::BTreeMap;
@@ -74,6 +76,8 @@ pub struct Writer<M> {
     /// The first offset and the size of the damage that an unfinished scrub has found in a single replica.
     early_damage: Option<(u64, u64)>,
     read_repairs: read_repair::ReadRepairs,
+    recorder: recorder::Recorder,
+    verification: verification::Verification,
     catch_up: Option<catch_up::CatchUp>,
     /// Whether a guest may have read the primary.
     is_in_use: bool,
@@ -111,6 +115,8 @@ impl<M: Medium> Writer<M> {
             audit: audit::Audit::Idle,
             early_damage: None,
             read_repairs: read_repair::ReadRepairs::default(),
+            recorder: recorder::Recorder::default(),
+            verification: verification::Verification::default(),
             catch_up: None,
             is_in_use: true,
             has_unmarked_writes: view
@@ -168,7 +174,7 @@ impl<M: Medium> Writer<M> {
     pub fn allow_bypass(&mut self, ranges: &[Range<u64>]) -> bool {
         let is_alone = self.peers.is_empty() && self.failure.is_none();
         if is_alone {
-            self.has_unmarked_writes = true;
+            (self.has_unmarked_writes, self.recorder.was_written) = (true, true);
             (self.seal, self.prediction.ticket) = (0, None);
         }
         is_alone && self.note_direct_writes(ranges)
@@ -207,7 +213,7 @@ impl<M: Medium> Writer<M> {
                 return Err(error);
             }
         }
-        self.marking.has_failed = false;
+        (self.marking.has_failed, self.recorder.was_written) = (false, true);
         self.seal = 0;
         self.background
             .note_write(&range, Replica::<M>::regions_of(&range));
@@ -433,6 +439,7 @@ impl<M: Medium> Writer<M> {
                 if !self.check_flushes(index, &flushes, now) {
                     return Some(());
                 }
+                self.forget_lost_regions();
                 let peer = &mut self.peers[index];
                 if size < own_size {
                     regions.insert(Replica::<M>::regions_of(&(size..own_size)));

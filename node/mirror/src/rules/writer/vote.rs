@@ -11,14 +11,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use godwit_proto::cluster::VolumeReplica;
 
+use super::verification::Verdict;
 use super::{Change, LinkId, Medium, Peer, Request, Stage, Writer};
 use crate::rules::compare::overlap;
 use crate::rules::digests::{EMPTY, NONE, contribution};
 
 #[derive(Debug)]
 pub(super) struct Vote {
-    /// The connection whose scrub waits for the result.
-    caller: LinkId,
+    /// The connection whose scrub waits for the result. `None` if a region of the primary has failed its digest.
+    caller: Option<LinkId>,
     /// The difference that it has found, within one region.
     suspect: Range<u64>,
     /// What is read.
@@ -101,9 +102,15 @@ impl Vote {
 impl<M: Medium> Writer<M> {
     /// Whether [`Self::advance_vote`] has something to do. Nothing may be written in the handover window.
     pub(super) fn is_vote_due(&self) -> bool {
-        let is_awaited =
-            |peer: &Peer| peer.is_reading || peer.is_member() && peer.stage < Stage::Draining;
-        self.peers.iter().any(|peer| peer.suspect.is_some())
+        // A scrub waits for absent replicas. A read or a copy cannot, because it may be replacing one.
+        let is_scrub = self.peers.iter().any(|peer| peer.suspect.is_some());
+        let is_awaited = |peer: &Peer| {
+            peer.is_reading
+                || peer.is_member()
+                    && peer.stage < Stage::Draining
+                    && (is_scrub || peer.stage == Stage::Resyncing)
+        };
+        (is_scrub || self.verification.is_active())
             && !self.peers.iter().any(is_awaited)
             && !self.view.is_handover_open
             && self.failure.is_none()
@@ -119,7 +126,7 @@ impl<M: Medium> Writer<M> {
         let Some(vote) = self.vote.take() else {
             return self.begin_vote(now);
         };
-        if let Err(error) = self.finish_vote(&vote) {
+        if let Err(error) = self.finish_vote(&vote, now) {
             self.primary_failed(&error, now);
         }
     }
@@ -128,12 +135,14 @@ impl<M: Medium> Writer<M> {
         let mut suspects = self
             .peers
             .iter()
-            .filter_map(|peer| Some((peer.link, peer.suspect.clone()?)));
-        let Some((caller, mut suspect)) = suspects.next() else {
+            .filter_map(|peer| Some((Some(peer.link), peer.suspect.clone()?)));
+        let failed = self.verification.suspects.first();
+        let failed = failed.map(|region| (None, self.region_range(*region)));
+        let Some((caller, mut suspect)) = suspects.next().or(failed) else {
             return;
         };
         let region = suspect.start / M::REGION_BYTES;
-        let whole = region * M::REGION_BYTES..self.size().min((region + 1) * M::REGION_BYTES);
+        let whole = self.region_range(region);
         suspect.end = suspect.end.min(whole.end);
         let digest = self.primary.digests.of(region);
         let range = if digest == NONE {
@@ -174,15 +183,17 @@ impl<M: Medium> Writer<M> {
         });
     }
 
-    fn finish_vote(&mut self, vote: &Vote) -> io::Result<()> {
+    fn finish_vote(&mut self, vote: &Vote, now: Duration) -> io::Result<()> {
         let index_of = |link| self.peers.iter().position(|peer| peer.link == link);
         let others = vote
             .others
             .iter()
             .map(|(link, data)| Some((&self.peers[index_of(*link)?].logged, data)));
         // If a connection has ended, the vote is repeated.
-        let (Some(caller), Some(mut readings)) =
-            (index_of(vote.caller), others.collect::<Option<Vec<_>>>())
+        let caller = vote
+            .caller
+            .map_or(Some(None), |link| index_of(link).map(Some));
+        let (Some(caller), Some(mut readings)) = (caller, others.collect::<Option<Vec<_>>>())
         else {
             return Ok(());
         };
@@ -194,6 +205,7 @@ impl<M: Medium> Writer<M> {
         let intact = readings.iter().find(|(_, reading)| {
             vote.has_digest() && !self.view.has_dispute() && reading.is_intact::<M>(&vote.range)
         });
+        let is_proven = intact.is_some();
         let (mut repairs, mut conflict_bytes, mut is_primary_damaged) = (Vec::new(), 0, false);
         for (index, written) in vote.written.chunks(M::BLOCK_BYTES as usize).enumerate() {
             let start = index * M::BLOCK_BYTES as usize;
@@ -258,6 +270,33 @@ impl<M: Medium> Writer<M> {
                 .filter(|peer| vote.others.contains_key(&peer.link));
             voters.for_each(|peer| peer.send(record.clone()));
         }
+        let Some(caller) = caller else {
+            let verdict = match vote.primary.is_intact::<M>(&vote.range) {
+                true => Verdict::Misread,
+                // With a digest, a majority that fails it is not enough.
+                false
+                    if is_primary_damaged
+                        && conflict_bytes == 0
+                        && (is_proven || !vote.has_digest()) =>
+                {
+                    Verdict::Repaired
+                }
+                false => Verdict::Lost,
+            };
+            // One of them may have the only good version, which a dispute protects.
+            let is_voter =
+                |peer: &&mut Peer| peer.logged.is_in_sync() && vote.others.contains_key(&peer.link);
+            if let Some(peer) = self
+                .peers
+                .iter_mut()
+                .find(is_voter)
+                .filter(|_| verdict == Verdict::Lost)
+            {
+                peer.note_conflict(conflict_bytes);
+            }
+            self.take_verdict(region, verdict, now);
+            return Ok(());
+        };
         self.peers[caller].note_conflict(conflict_bytes);
         self.peers[caller].suspect.take_if(|left| {
             left.start = vote.suspect.end;

@@ -1,5 +1,6 @@
 //! `godwit backup ls` and `godwit backup extract`.
 
+mod attach;
 mod destination;
 mod reader;
 
@@ -22,6 +23,7 @@ use super::{backups, print_list, target};
 use crate::cli::common::session::Session;
 use crate::cli::common::table::Table;
 
+pub(super) use self::attach::Attach;
 pub(in crate::cli) use self::reader::read_files;
 
 /// List files in a backup
@@ -34,6 +36,9 @@ pub(super) struct Ls {
     vm: Option<String>,
     /// File or directory in the guest [default: /]
     path: Option<String>,
+    /// Read the whole backup, and list the ranges and files that are lost instead
+    #[arg(long, requires = "vm", conflicts_with_all = ["path", "disk", "partition"])]
+    lost: bool,
     #[command(flatten)]
     source: Source,
 }
@@ -62,7 +67,7 @@ struct Source {
     which: Which,
     #[command(flatten)]
     target: target::Choice,
-    /// Disk, such as disk1 [default: the one with the root file system]
+    /// Disk, such as disk1, or LVM volume, such as ubuntu-vg/ubuntu-lv [default: the one with the root file system]
     #[arg(long, value_name = "DISK", requires = "vm")]
     disk: Option<String>,
     /// Partition that the path is relative to, or 0 for a whole disk [default: as in the guest's /etc/fstab]
@@ -79,27 +84,26 @@ fn by_id<'a>(session: &Session, all: &'a [Backup], name: &str) -> Option<&'a Bac
     all.iter().find(|backup| backup.id == *id && !is_vm)
 }
 
-impl Source {
-    fn find<'a>(
-        &self,
-        session: &Session,
-        all: &'a [Backup],
-        name: Option<&str>,
-    ) -> Result<&'a Backup, CodedError> {
-        match name.and_then(|name| by_id(session, all, name)) {
-            Some(_) if self.which.is_given() => Err(CodedError::new(
-                ErrorCode::Usage,
-                "--at, --backup and --vm-id need the name of a VM, not a backup ID",
-            )),
-            Some(backup) => Ok(backup),
-            None => {
-                let vm = name.map(|name| session.stored_name(name)).transpose()?;
-                self.which
-                    .find(all, vm.as_deref(), |text| session.warn(&[text]))
-            }
+fn find_backup<'a>(
+    session: &Session,
+    which: &Which,
+    all: &'a [Backup],
+    name: Option<&str>,
+) -> Result<&'a Backup, CodedError> {
+    match name.and_then(|name| by_id(session, all, name)) {
+        Some(_) if which.is_given() => Err(CodedError::new(
+            ErrorCode::Usage,
+            "--at, --backup and --vm-id need the name of a VM, not a backup ID",
+        )),
+        Some(backup) => Ok(backup),
+        None => {
+            let vm = name.map(|name| session.stored_name(name)).transpose()?;
+            which.find(all, vm.as_deref(), |text| session.warn(&[text]))
         }
     }
+}
 
+impl Source {
     fn query(&self, backup: &Backup, path: &str, content: bool) -> ReadBackupFiles {
         ReadBackupFiles {
             backup: backup.id.clone(),
@@ -107,6 +111,7 @@ impl Source {
             disk: self.disk.clone(),
             partition: self.partition,
             content,
+            lost: false,
         }
     }
 }
@@ -114,6 +119,7 @@ impl Source {
 enum Item<'a> {
     Entry(FileEntry),
     Data(u64, &'a [u8]),
+    Lost(String),
 }
 
 /// Succeeds only if the stream is complete.
@@ -140,6 +146,7 @@ fn receive(
                 CodedError::new(ErrorCode::PeerProtocol, "the daemon sent an invalid record")
             })? {
                 FileRecord::Entry(entry) => take(Item::Entry(entry))?,
+                FileRecord::Lost(text) => take(Item::Lost(text))?,
                 FileRecord::Warning(text) => session.warn(&[escape(text.as_bytes())]),
                 FileRecord::Source {
                     description,
@@ -180,6 +187,7 @@ impl Ls {
         let target = source.target.find(session)?;
         let list = backups(session, &target)?;
         let wants_files = self.path.is_some()
+            || self.lost
             || source.which.is_given()
             || source.disk.is_some()
             || source.partition.is_some()
@@ -188,8 +196,19 @@ impl Ls {
         if !wants_files {
             return print_list(session, list, name);
         }
-        let backup = source.find(session, &list.items, name)?;
+        let backup = find_backup(session, &source.which, &list.items, name)?;
         let query = source.query(backup, self.path.as_deref().unwrap_or("/"), false);
+        if self.lost {
+            return list_lost(
+                session,
+                &target,
+                backup,
+                &ReadBackupFiles {
+                    lost: true,
+                    ..query
+                },
+            );
+        }
         let mut entries = Vec::new();
         receive(session, &target, backup, &query, true, |item| {
             if let Item::Entry(entry) = item
@@ -208,6 +227,26 @@ impl Ls {
         }
         session.done(&(), &table.to_string())
     }
+}
+
+fn list_lost(
+    session: &Session,
+    target: &str,
+    backup: &Backup,
+    query: &ReadBackupFiles,
+) -> Result<(), CodedError> {
+    let mut lost = Vec::new();
+    receive(session, target, backup, query, true, |item| {
+        if let Item::Lost(text) = item {
+            lost.push(text.replace(char::is_control, " "));
+        }
+        Ok(())
+    })?;
+    let text = match lost.is_empty() {
+        true => "nothing is lost".into(),
+        false => lost.join("\n"),
+    };
+    session.done(&json!({"backup": backup.id, "lost": lost}), &text)
 }
 
 fn row(entry: &FileEntry) -> Vec<String> {
@@ -259,7 +298,7 @@ impl Extract {
         };
         let target = self.source.target.find(session)?;
         let list = backups(session, &target)?;
-        let backup = self.source.find(session, &list.items, Some(&self.vm))?;
+        let backup = find_backup(session, &self.source.which, &list.items, Some(&self.vm))?;
         let query = self.source.query(backup, &self.path, true);
         let mut destination = Destination::new(&path).map_err(failed)?;
         let staging = destination.staging().to_owned();
@@ -272,6 +311,7 @@ impl Extract {
         let (mut files, mut size) = (0_u64, 0_u64);
         let take = |item: Item<'_>| match item {
             Item::Data(offset, data) => destination.write(offset, data).map_err(failed),
+            Item::Lost(_) => Ok(()),
             Item::Entry(entry) => {
                 match entry.kind {
                     FileKind::File => {

@@ -5,7 +5,7 @@ use std::io::{self, BufRead, BufReader, Read, Write};
 use std::process::ExitCode;
 
 use godwit_boot_files::ReadAt;
-use godwit_boot_files::browse::{self, Error, Event, Journal, Kind, Request};
+use godwit_boot_files::browse::{self, Affected, Error, Event, Journal, Kind, Request};
 use godwit_daemon::jobs::worker::files::{FINISHED, RESTORE_INSTEAD};
 use godwit_proto::api::{Failure, FileEntry, FileKind, FileRecord, FileSearch};
 use godwit_proto::codes::{CodedError, ErrorCode};
@@ -65,6 +65,10 @@ fn read(socket: &File) -> Result<(), Error> {
         .map(|it| it.file.trim_end_matches(".raw"));
     let disks = Vec::from_iter(names.zip(disks.iter().map(|disk| disk as &dyn ReadAt)));
     let query = &search.query;
+    if query.lost {
+        browse::affected(&disks, &search.lost, &mut |found| send_affected(&found))?;
+        return Ok(io::stdout().flush()?);
+    }
     let request = Request {
         path: &query.path,
         disk: query.disk.as_deref(),
@@ -73,6 +77,30 @@ fn read(socket: &File) -> Result<(), Error> {
     };
     browse::read(&disks, &request, &mut |event| send(&search, event))?;
     Ok(io::stdout().flush()?)
+}
+
+fn send_affected(affected: &Affected<'_>) -> io::Result<()> {
+    let text = match affected {
+        Affected::File { file_system, path } => format!("{} on {file_system}", super::escape(path)),
+        Affected::Unreadable { file_system, path } => {
+            format!(
+                "{} on {file_system}, with anything below it",
+                super::escape(path)
+            )
+        }
+        Affected::Unknown {
+            file_system,
+            reason,
+        } if file_system.contains(reason) => format!("unknown files on {file_system}"),
+        Affected::Unknown {
+            file_system,
+            reason,
+        } => format!("unknown files on {file_system} ({reason})"),
+    };
+    send_part(
+        FileRecord::OFFSET,
+        &serde_json::to_vec(&FileRecord::Lost(text))?,
+    )
 }
 
 fn send(search: &FileSearch, event: Event<'_>) -> io::Result<()> {

@@ -319,6 +319,7 @@ pub(super) fn volume() -> Volume {
         holder: None,
         inherited_id: None,
         restored_from: None,
+        backup: None,
     }
 }
 

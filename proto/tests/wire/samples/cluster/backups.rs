@@ -92,6 +92,7 @@ pub(super) fn records() -> Vec<Sample> {
         backup: Some("ab".repeat(32)),
         notes: vec!["a note".into()],
         resumes: Some(Epoch::new(8)),
+        lost: Vec::new(),
     };
     let task = Task::Backup {
         guest: GUEST,

@@ -13,6 +13,7 @@ pub(super) fn records() -> Vec<Sample> {
     let options = PoolOptions {
         size_bytes,
         direct_io: true,
+        verify_reads: false,
     };
     let status = PoolStatus {
         shares_blocks: true,
@@ -36,6 +37,7 @@ pub(super) fn records() -> Vec<Sample> {
     let set = PoolChange::Set {
         size_bytes,
         direct_io: Some(false),
+        verify_reads: None,
     };
     let change = |change| ResourceCommand::ChangePool(POOL, Box::new(change));
     vec![

@@ -114,6 +114,7 @@ pub(super) fn records() -> Vec<Sample> {
                 replica,
                 version,
                 bytes,
+                damage: None,
             }),
         ),
         (

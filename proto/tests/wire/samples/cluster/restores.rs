@@ -20,6 +20,7 @@ pub(super) fn records() -> Vec<Sample> {
         disks: Vec::new(),
         node: NODE,
         details: Some(Box::new(RestoreDetails {
+            skips_damage: false,
             is_protected: true,
             damage: vec![Some(VolumeDamage {
                 bytes: 4096,

@@ -39,6 +39,15 @@ pub(super) fn records() -> Vec<Sample> {
             "resource-command-retained-gone",
             change(RetentionChange::Gone),
         ),
+        record(
+            "resource-command-retained-damaged",
+            change(RetentionChange::Damaged(
+                godwit_proto::cluster::CopyDamage {
+                    offset: 1 << 24,
+                    bytes: 1 << 25,
+                },
+            )),
+        ),
         record("backup-command-stop-for-rollback", stop),
     ]
 }

@@ -88,7 +88,16 @@ pub trait DiskMirror: Debug + Send + Sync {
     ) -> Option<io::Result<()>>;
     /// As [`DiskMirror::write`], for zeros.
     fn zero(&self, range: Range<u64>, give_up: &dyn Fn() -> bool) -> Option<io::Result<()>>;
+    /// Whether a read of `range` must use [`DiskMirror::reread`], which then checks the data.
+    fn verifies(&self, _range: Range<u64>) -> bool {
+        false
+    }
+    /// Whether a write that has failed for lack of space should be tried again now.
+    fn may_have_space(&self) -> bool {
+        true
+    }
     /// Reads what the file cannot deliver from another replica, and repairs the file if possible. Returns the start of `range`, at least one byte.
+    /// [`io::ErrorKind::InvalidData`] means that the data is damaged on every replica.
     fn reread(&self, range: Range<u64>, give_up: &dyn Fn() -> bool) -> Option<io::Result<Vec<u8>>>;
     /// Starts a flush of the other replicas, and returns its ticket. The caller syncs the file.
     fn flush(&self, give_up: &dyn Fn() -> bool) -> Option<u64>;

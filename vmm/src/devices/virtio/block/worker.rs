@@ -286,8 +286,19 @@ impl BlockWorker {
     /// Requeues the requests that found no space, and retries them after a pause.
     fn retry_later(&mut self, poller: &mut Poller) -> io::Result<()> {
         self.settle()?;
-        let until = Instant::now() + SPACE_RETRY;
-        while !poller.stop_requested() && Instant::now() < until {
+        let mut until = Instant::now() + SPACE_RETRY;
+        while !poller.stop_requested() {
+            if Instant::now() >= until {
+                if self
+                    .shared
+                    .mirror
+                    .as_ref()
+                    .is_none_or(|one| one.may_have_space())
+                {
+                    break;
+                }
+                until += SPACE_RETRY;
+            }
             std::thread::park_timeout(fence::LOOK);
         }
         poller.again(KICK);
@@ -410,6 +421,20 @@ impl BlockWorker {
                 pending.bytes = chain::total_len(&self.chain.writable);
                 if self.shared.mirror.is_some() {
                     pending.buffers.clone_from(&self.chain.writable);
+                }
+                let range = offset..offset + pending.bytes;
+                if pending.bytes > 0
+                    && self
+                        .shared
+                        .mirror
+                        .as_ref()
+                        .is_some_and(|one| one.verifies(range))
+                {
+                    // `repeat_failed_reads` takes it from here.
+                    pending.ticket = mirrored::NEVER;
+                    self.held.push(pending);
+                    self.note_waiting(self.engine.in_flight() > 0);
+                    return Ok(());
                 }
                 if pending.bytes > 0 && self.route() != DiskRoute::Direct {
                     return Ok(self.start_watched_read(pending)?);

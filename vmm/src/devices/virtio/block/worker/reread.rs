@@ -1,4 +1,4 @@
-//! Repeats failed reads through the mirror, which repairs the file from another replica (REP-24) or has left it (REP-33).
+//! Reads through the mirror, which repairs the file from another replica (REP-24), has left it (REP-33), or checks it (DIG-08).
 
 use std::io;
 
@@ -40,9 +40,14 @@ impl BlockWorker {
     ) -> Option<io::Result<()>> {
         let end = offset + chain::total_len(&buffers);
         while offset < end {
-            let Ok(data) = mirror.reread(offset..end, give_up)? else {
+            let data = match mirror.reread(offset..end, give_up)? {
+                Ok(data) => data,
+                // The disk works, so the VM has no reason to leave it.
+                Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                    return Some(Err(error));
+                }
                 // The error of the first attempt stands.
-                return Some(Err(io::Error::from_raw_os_error(libc::EIO)));
+                Err(_) => return Some(Err(io::Error::from_raw_os_error(libc::EIO))),
             };
             let filled = chain::split_front(&mut buffers, data.len() as u64);
             if let Err(error) = chain::scatter(&self.memory, &filled, &data) {

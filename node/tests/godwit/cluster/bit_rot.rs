@@ -1,0 +1,136 @@
+//! What a user sees when stored data is damaged. The chaos step `rot-data` covers all kinds of copies.
+
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::time::UNIX_EPOCH;
+
+use godwit_proto::api::RetainedCopy;
+use serde_json::Value;
+
+use super::Cluster;
+use crate::support::{assert_contains, items, string};
+
+/// Inverts a byte in the first region, and leaves the file's status as it is.
+fn rot(path: &Path) {
+    let file = File::options().read(true).write(true).open(path).unwrap();
+    let (modified, mut byte) = (file.metadata().unwrap().modified().unwrap(), [0]);
+    file.read_exact_at(&mut byte, 5000).unwrap();
+    file.write_all_at(&[!byte[0]], 5000).unwrap();
+    file.set_modified(modified).unwrap();
+    file.sync_all().unwrap();
+}
+
+fn file_name(volume: &Value) -> String {
+    string(volume.get("file_id").unwrap_or(&volume["id"]))
+}
+
+impl Cluster {
+    fn until_covered(&self, volume: &str) {
+        self.until("all data has digests", |cluster| {
+            let usage = cluster.api(0).volume_usage(volume).wait().ok()?;
+            (usage.covered_percent == Some(100)).then_some(())
+        });
+    }
+}
+
+#[test]
+fn a_job_fails_once_at_damage_and_then_copies_it_with_a_warning() {
+    let cluster = Cluster::of(1);
+    cluster.run(0, "cluster settings --digest-delay 1s");
+    let (id, _) = cluster.import_volume();
+    cluster.create_with("g", "heartbeat=200", "--disk v --no-start");
+    cluster.until_covered("v");
+    cluster.run(0, "vm clone g intact");
+    rot(&cluster.default_pool(0).join(id));
+    cluster.fails(
+        0,
+        "vm clone g copy",
+        "volume v is damaged within bytes 0 to 4194303",
+    );
+    assert_contains(&cluster.answered(0, "vm clone g copy").stderr, "damage");
+    let export = format!("volume export v {}/v.raw", cluster.lab.dir().display());
+    assert_contains(&cluster.answered(0, &export).stderr, "marked as damaged");
+    for (vm, damaged_bytes) in [("intact", 0), ("g", 4 << 20), ("copy", 4 << 20)] {
+        let volume = cluster.volume(0, &cluster.disk_of(vm));
+        let found = volume["replication"]["scrub_damaged_bytes"].as_u64();
+        assert_eq!(found.unwrap_or(0), damaged_bytes, "{vm}");
+    }
+}
+
+#[test]
+fn a_node_scrub_repairs_snapshots_and_images_and_reports_retained_copies() {
+    let mut cluster = Cluster::of(2);
+    cluster.run(0, "cluster settings --digest-delay 1s");
+    let (retained, content) = cluster.import_volume();
+    cluster.run(0, "volume set v --replicas 2");
+    cluster.until_in_sync("v");
+    cluster.create_with("g", "heartbeat=200", "--disk v --no-start");
+    cluster.until_covered("v");
+    cluster.run(0, "image create base --from-vm g");
+    cluster.run(0, "vm snapshot g s");
+    cluster.run(0, "vm rollback g s --yes --no-start");
+    let image =
+        Path::new("disk-images").join(string(&items(&cluster.run(0, "image list"))[0]["id"]));
+    cluster.until("the image has two copies", |cluster| {
+        cluster.nodes[1].dir.join(&image).exists()
+    });
+    let pool = cluster.default_pool(1);
+    let retained = cluster.until("the old disk is retained", |_| {
+        let names = fs::read_dir(&pool)
+            .ok()?
+            .flatten()
+            .map(|entry| entry.path());
+        let prefix = format!("{retained}.retained.");
+        let mut copies = names.filter(|path| path.to_string_lossy().contains(&prefix));
+        copies.find(|path| fs::read(path).is_ok_and(|found| found == content))
+    });
+    let snapshot = pool.join(file_name(&cluster.volume(0, &cluster.latest_snapshot())));
+    let repairable = [snapshot, cluster.nodes[1].dir.join(&image)];
+    repairable
+        .iter()
+        .chain([&retained])
+        .for_each(|path| rot(path));
+
+    cluster.kill(1);
+    let stamp = File::create(cluster.nodes[1].dir.join("disk-images/.scrubbed"));
+    stamp.unwrap().set_modified(UNIX_EPOCH).unwrap();
+    cluster.start(1);
+    for path in repairable {
+        cluster.until(&format!("{} is repaired", path.display()), |_| {
+            fs::read(&path).is_ok_and(|found| found == content)
+        });
+    }
+    cluster.until("the retained copy on b is marked", |cluster| {
+        let copies = cluster.api(0).list::<RetainedCopy>().wait().ok()?.items;
+        let marked = copies.iter().filter(|copy| copy.damaged);
+        marked
+            .map(|copy| &*copy.node.as_ref().unwrap().name)
+            .eq(["b"])
+            .then_some(())
+    });
+}
+
+#[test]
+fn a_rollback_to_damaged_memory_fails_before_it_discards_anything() {
+    let cluster = Cluster::of(1);
+    let (id, _) = cluster.import_volume();
+    cluster.run_with_volume("heartbeat=200");
+    cluster.run(0, "vm snapshot g warm --memory");
+    let snapshots = cluster.run(0, "vm snapshots");
+    let memory = string(&items(&snapshots)[0]["volumes"][1]["id"]);
+    rot(&cluster
+        .default_pool(0)
+        .join(file_name(&cluster.volume(0, &memory))));
+    cluster.fails(
+        0,
+        "vm rollback g warm --yes",
+        "the memory in the snapshot is damaged",
+    );
+    assert_eq!(
+        (file_name(&cluster.volume(0, "v")), cluster.runs_on(0, "g")),
+        (id, Some(0))
+    );
+    cluster.run(0, "vm rollback g warm --yes --no-start");
+    cluster.run(0, "vm start g");
+}
