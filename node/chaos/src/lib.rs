@@ -42,6 +42,7 @@ mod replica_files;
 mod replicas;
 pub mod report;
 mod retained;
+mod rot;
 pub mod scenario;
 pub mod shrink;
 mod spare_disk;

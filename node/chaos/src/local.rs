@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use godwit_lab::{Ceph, Lab, Place};
-use godwit_proto::api::{Guest, Node, RetainedCopy, Volume};
+use godwit_proto::api::{Configure, Guest, Node, RetainedCopy, Volume};
 use godwit_proto::cluster::OperationType;
 use godwit_proto::codes::{CodedError, ErrorCode};
 
@@ -233,6 +233,12 @@ impl Run {
             lab.use_pool_files()?;
         }
         lab.create_shared_pool()?;
+        // So that faults hit the recording of digests. A released version rejects the setting.
+        let settings = Configure {
+            digest_delay_seconds: Some(1),
+            ..Configure::default()
+        };
+        let _ = lab.api(0).change_settings(&settings).wait();
         if self.workload.has_lan {
             lab.create_lan()?;
         }
@@ -417,6 +423,9 @@ impl Run {
             }
             Action::HogCpu(time) => workload.step(target, step, Kind::Check, |_, t| {
                 crate::claims::hog_cpu(t, *time)
+            }),
+            Action::RotData { blocks, seed } => workload.step(target, step, Kind::Check, |w, t| {
+                crate::rot::perform(w, t, *blocks, *seed)
             }),
             Action::PauseHa(time) => workload.step(target, step, Kind::Operation, |_, t| {
                 ha_pause::pause(t, *time)

@@ -189,6 +189,10 @@ fn require_redundancy(target: &impl Target, vms: &[Guest]) -> Result<(), Failure
         let least = 1 + u8::from(matches!(vm.failover, Failover::Restart { .. }));
         for volume in volumes.iter().filter(|volume| own.contains(&&volume.id)) {
             if let Some(found) = &volume.replication {
+                // No fault damages all replicas, so this would be a false alarm.
+                require(found.scrub_damaged_bytes == 0, || {
+                    format!("volume {} is reported as damaged", volume.name)
+                })?;
                 require(
                     found.state == ReplicationState::InSync && found.wanted >= least,
                     || {

@@ -123,6 +123,7 @@ pub(crate) enum Action {
     WaitReachable(String),
     WaitProtectedVms,
     HogCpu(Duration),
+    RotData { blocks: u64, seed: u64 },
     Expect(String, Vec<Outcome>),
     Hook(String),
     PauseHa(Duration),

@@ -23,7 +23,7 @@ use crate::images::{ImageStage, Method};
 
 const OPERATIONS: &str = "create, start, stop, delete, migrate, cancel, drain, restore, set-replicas, \
     resync-rate, upgrade, restart-daemon, rotate-certificate, replace-ca, finish-ca, rebalance, roll, \
-    snapshot, rollback, backup, template, boot-test, rot-replica, save-replica, revert-replica, discard-replica, \
+    snapshot, rollback, backup, template, boot-test, rot-data, rot-replica, save-replica, revert-replica, discard-replica, \
     clone, restore-backup, verify-backups, repair-backups, prune-backups, reboot-vm, rebalance-vm, move-volume, scrub, \
     upgrade-cluster, cancel-operation, restore-retained, create-pool, grow-pool, delete-pool, pull-image, import-image, \
     schedule-backups, damage-target, unmount-target, mount-target, \
@@ -364,6 +364,13 @@ impl Known<'_> {
             }
             "resume-ha" => Action::ResumeHa {
                 is_forced: args.flag("force")?,
+            },
+            "rot-data" => Action::RotData {
+                blocks: args
+                    .subject("a number of blocks")?
+                    .parse()
+                    .map_err(|_| "the number of blocks is invalid")?,
+                seed: args.number("seed", 0..=usize::MAX)? as u64,
             },
             "rot-replica" => self.replica_step(ReplicaStepKind::Rot, &mut args)?,
             "save-replica" => self.replica_step(ReplicaStepKind::Save, &mut args)?,
