@@ -1,7 +1,7 @@
 //! Nodes whose disk is full.
 
 use std::fs::File;
-use std::io::Write;
+use std::io::{Seek, SeekFrom, Write};
 use std::path::Path;
 use std::time::Duration;
 
@@ -54,6 +54,12 @@ fn take_back_room(log: &Path) {
 /// Leaves no byte free.
 pub(super) fn fill(path: &Path) {
     let mut file = File::create(path).unwrap();
+    // Writing all of it would stall the disk under the other tests.
+    let mut end = 0;
+    while fallocate(&file, FallocateFlags::empty(), end, 4 << 20).is_ok() {
+        end += 4 << 20;
+    }
+    file.seek(SeekFrom::Start(end)).unwrap();
     for size in [1 << 20, 4096, 1] {
         while file.write_all(&vec![1; size]).is_ok() {}
     }

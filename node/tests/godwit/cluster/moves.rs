@@ -1,10 +1,11 @@
 //! Migrations between the nodes of a cluster, and VM processes that are paused.
 
 use godwit_proto::process::GuestState;
+use godwit_testkit::{observed, until};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::{CHECKS_MEMORY, Cluster, NAMES};
-use crate::support::{field, items, names};
+use crate::support::{field, items};
 
 /// A process that stands still until this is dropped.
 struct Still(Pid);
@@ -159,7 +160,7 @@ fn a_guest_takes_the_disks_along_that_only_its_node_has() {
     cluster.create_with("db", writes, "--disk root --disk seed,readonly");
     let mut written = cluster.until_writes_beyond(0, 250);
     let files = |node: usize| {
-        let mut names = names(&cluster.default_pool(node));
+        let mut names = cluster.copies(node, "");
         names.retain(|name| !name.contains("json") && !name.ends_with(".replica"));
         names
     };
@@ -173,10 +174,11 @@ fn a_guest_takes_the_disks_along_that_only_its_node_has() {
         }
         assert_eq!(cluster.runs_on(to, "db"), Some(to));
         written = cluster.until_writes_beyond(to, written);
-        cluster.until("the files are where the guest is", |_| {
+        until("the files are where the guest is", || {
             let (left, here) = (files(from), files(to));
             let in_place = here.iter().filter(|name| !name.contains('.')).count();
-            left.is_empty() && (here.len(), in_place) == (2, 2)
+            let is_moved = left.is_empty() && (here.len(), in_place) == (2, 2);
+            observed(is_moved, (NAMES[from], left, NAMES[to], here))
         });
         // A copy gets its name first, and loses its handover mark afterwards.
         let seed = cluster.default_pool(to).join(seed);

@@ -40,13 +40,10 @@ impl StoppedVm {
     }
 
     fn files(&self, cluster: &Cluster, node: usize) -> Vec<PathBuf> {
-        let entries = fs::read_dir(cluster.default_pool(node)).unwrap().flatten();
-        let own = entries.filter(|entry| {
-            self.ids
-                .iter()
-                .any(|id| entry.file_name().to_string_lossy().starts_with(id))
-        });
-        own.map(|entry| entry.path()).collect()
+        let names = self.ids.iter().flat_map(|id| cluster.copies(node, id));
+        names
+            .map(|name| cluster.default_pool(node).join(name))
+            .collect()
     }
 
     fn assert_only_on(&self, cluster: &Cluster, node: usize) {

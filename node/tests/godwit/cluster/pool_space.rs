@@ -4,13 +4,14 @@ use std::fs;
 use std::path::PathBuf;
 
 use godwit_digests::{Reading, Scanner};
+use serde_json::Value;
 
 use super::Cluster;
 use super::file_pools::can_mount_pool_files;
 use super::full_disks::fill;
 use super::volume_safety::{WRITES, incompressible};
 use crate::reach::in_own_namespaces;
-use crate::support::{assert_contains, items, string};
+use crate::support::{items, string};
 
 const MIB: u64 = 1 << 20;
 
@@ -152,7 +153,11 @@ fn every_operation_in_a_full_pool_succeeds_or_has_advice_that_works() {
         rustix::fs::syncfs(fs::File::open(&pools[node]).unwrap()).unwrap();
         if said.code != Some(0) {
             let advice = advice.unwrap_or_else(|| panic!("{command}: {}", said.stderr));
-            assert_contains(&said.stderr, advice);
+            let error: Value = serde_json::from_str(said.stderr.lines().last().unwrap()).unwrap();
+            assert!(
+                error["fix"].to_string().contains(advice),
+                "{command}: {error}"
+            );
             cluster.until("the node sees the space", |cluster| {
                 let usage = cluster.api(0).pool_usage("fast").wait().ok()?;
                 usage
