@@ -3,9 +3,8 @@
 use std::fmt;
 
 use godwit_proto::api::{
-    CreateGuest, CreateNetwork, CreatePoolWithOptions, CreateProject, CreateRule,
-    CreateSecurityGroup, CreateVolume, Named, NewDisk, NewNetworkCard, SetNic, SetPool,
-    SetSecurityGroup,
+    ConfigurePool, CreateGuest, CreateNetwork, CreateProject, CreateRule, CreateSecurityGroup,
+    CreateVolume, Named, NewDisk, NewNetworkCard, NewPool, SetNic, SetSecurityGroup,
 };
 use godwit_proto::cluster::Quota;
 use godwit_proto::codes::CodedError;
@@ -49,8 +48,8 @@ pub(crate) enum Step {
     /// Deletes the temporary copy of a security group.
     DeleteCopy(String),
     CreateRule(CreateRule),
-    CreatePool(Box<CreatePoolWithOptions>),
-    SetPool(SetPool),
+    CreatePool(Box<NewPool>),
+    SetPool(ConfigurePool),
     CreateVolume(Box<CreateVolume>, Placement),
     /// The new size, and the ID of the VM that has the volume.
     Grow(u64, Option<String>),

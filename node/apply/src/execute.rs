@@ -77,7 +77,7 @@ impl<'a> Executor<'a> {
                 self.send(client.create(&**request))
             }
             Step::SetPool(request) if client.is_dry_run() => {
-                self.send(client.set_pool_options(target, request))
+                self.send(client.configure_pool(target, request))
             }
             Step::CreateProject(request) => self.send(client.create(request)),
             Step::SetQuota(quota) => self.send(client.set_quota(target, quota)),
@@ -107,7 +107,7 @@ impl<'a> Executor<'a> {
                     .map_or(Ok(()), |_| await_files(client, target))
             }
             Step::SetPool(request) => {
-                self.send(client.set_pool_options(target, request))?;
+                self.send(client.configure_pool(target, request))?;
                 request
                     .size_bytes
                     .map_or(Ok(()), |_| await_files(client, target))

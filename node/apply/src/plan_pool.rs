@@ -1,7 +1,7 @@
 //! Compares a pool with its description.
 
 use godwit_control_plane::state::check_pool_size;
-use godwit_proto::api::{CreatePoolWithOptions, PoolKind, SetPool};
+use godwit_proto::api::{ConfigurePool, NewPool, PoolKind};
 use godwit_proto::codes::CodedError;
 
 use crate::change::{Change, Step};
@@ -33,7 +33,7 @@ pub(crate) fn plan<'a>(
                 "write one of them",
             ));
         }
-        let request = CreatePoolWithOptions {
+        let request = NewPool {
             name: object.name.clone(),
             kind,
             path: spec.path.clone().unwrap_or_default(),
@@ -59,7 +59,7 @@ pub(crate) fn plan<'a>(
     if existing.size_bytes.is_none() || spec.size_bytes < reached.min(existing.size_bytes) {
         change.keep("size_bytes", &spec.size_bytes, &existing.size_bytes)?;
     }
-    let request = SetPool {
+    let request = ConfigurePool {
         size_bytes: change.compare(
             "size_bytes",
             spec.size_bytes,
@@ -68,7 +68,7 @@ pub(crate) fn plan<'a>(
         direct_io: change.compare("direct_io", spec.direct_io, &existing.direct_io),
         verify_reads: change.compare("verify_reads", spec.verify_reads, &existing.verify_reads),
     };
-    if request != SetPool::default() {
+    if request != ConfigurePool::default() {
         change.steps.push(Step::SetPool(request));
     }
     Ok(change)

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use godwit_lab::file_pool;
-use godwit_proto::api::{Pool, SetPool};
+use godwit_proto::api::{ConfigurePool, Pool};
 use godwit_proto::cluster;
 
 use crate::faults::FaultyLab;
@@ -64,9 +64,9 @@ pub(crate) fn perform(
                 let size_bytes = pool
                     .size_bytes
                     .map(|size| MAX_BYTES.min(size + GROWTH_BYTES));
-                api.set_pool_options(
+                api.configure_pool(
                     &pool.id,
-                    &SetPool {
+                    &ConfigurePool {
                         size_bytes,
                         direct_io: None,
                         verify_reads: None,

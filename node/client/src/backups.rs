@@ -3,7 +3,7 @@
 use godwit_proto::api::{
     BackupId, BackupList, BackupTarget, BootBackup, CloneGuest, ClusterDump, CreateBackup,
     CreateBackupVolume, CreateSnapshot, CreateTemplate, DataUsageList, Guest, GuestAgent, Job,
-    RepairBackups, RestoreBackup, RestoreRetainedCopy, RetainedCopy, Rollback, SetGuestAgent,
+    RepairBackups, RestoreFromBackup, RestoreRetainedCopy, RetainedCopy, Rollback, SetGuestAgent,
     SetTargetCredentials, Snapshot, VerifyBackups, Volume, Written,
 };
 use hyper::Method;
@@ -86,7 +86,11 @@ impl Client {
     }
 
     /// Creates a VM from a backup.
-    pub fn restore_backup(&self, target: &str, request: &RestoreBackup) -> Call<Written<Job>> {
+    pub fn restore_from_backup(
+        &self,
+        target: &str,
+        request: &RestoreFromBackup,
+    ) -> Call<Written<Job>> {
         self.post::<BackupTarget, _>(target, "restore", request)
     }
 

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use godwit_proto::api::{BackupTarget, EXPORT_FAILED, Failure, ReadBackupFiles, Volume};
+use godwit_proto::api::{BackupFileQuery, BackupTarget, EXPORT_FAILED, Failure, Volume};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use hyper::Method;
 use tokio::io::AsyncReadExt;
@@ -31,10 +31,10 @@ impl Client {
     ///
     /// # Errors
     /// The backup does not exist, or its target fails.
-    pub async fn read_backup_files(
+    pub async fn query_backup_files(
         &self,
         target: &str,
-        query: &ReadBackupFiles,
+        query: &BackupFileQuery,
     ) -> Result<Export, Error> {
         let call = self
             .action::<BackupTarget, ()>(Method::GET, target, "files")

@@ -41,6 +41,7 @@ mod guest_changes;
 mod image_pulls;
 mod operations;
 mod proxy;
+mod released;
 mod security_groups;
 mod settings;
 #[cfg(test)]

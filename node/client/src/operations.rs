@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use godwit_proto::api::{
-    CephAccess, ClusterStatus, Configure, Cordon, CreateGuest, CreateRequest, DiscardReplica,
-    DrainPlan, Event, Explanation, Guest, HaStatus, History, MigrateAndResize, MigrateGuest,
-    Migration, MoveVolume, Node, Notification, Operation, OperationRecord, Page, PauseHa, Pool,
-    Problems, Rebalance, RebalancePlan, Receiver, RecoverVolume, ReplaceLabels, ReportRoll,
-    ResizeVolume, Resource, Restore, ResumeHa, Roll, SetNic, SetPolicy, SetPool, SetReplicas,
+    CephAccess, ClusterStatus, Configure, ConfigurePool, Cordon, CreateGuest, CreateRequest,
+    DiscardReplica, DrainPlan, Event, Explanation, Guest, HaStatus, History, MigrateAndResize,
+    MigrateGuest, Migration, MoveVolume, Node, Notification, Operation, OperationRecord, Page,
+    PauseHa, Pool, Problems, Rebalance, RebalancePlan, Receiver, RecoverVolume, ReplaceLabels,
+    ReportRoll, ResizeVolume, Resource, Restore, ResumeHa, Roll, SetNic, SetPolicy, SetReplicas,
     SetSize, Settings, StartDrain, StartGuest, StartRestore, StartRoll, Strategy, Tuning, Usage,
     Volume, WatchLine, Written,
 };
@@ -302,8 +302,8 @@ impl Client {
         self.action::<Node, _>(Method::POST, node, "uncordon")
     }
 
-    /// Grows a file-backed pool, or sets direct I/O for a local pool.
-    pub fn set_pool_options(&self, pool: &str, request: &SetPool) -> Call<Written<Pool>> {
+    /// Grows a file-backed pool, or changes the options of a local pool.
+    pub fn configure_pool(&self, pool: &str, request: &ConfigurePool) -> Call<Written<Pool>> {
         self.put::<Pool, _>(pool, "options", request)
     }
 

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use godwit_proto::api::{ClusterStatus, CreatePool, CreatePoolWithOptions, Pool, PoolKind};
+use godwit_proto::api::{ClusterStatus, CreatePool, NewPool, Pool, PoolKind};
 use godwit_proto::cluster::FeatureLevel;
 use godwit_proto::codes::CodedError;
 use godwit_system::unix_path;
@@ -28,8 +28,8 @@ const POOL_FILE_BYTES: u64 = 2 << 30;
 
 /// The request for a file-backed pool.
 #[must_use]
-pub fn file_pool(name: &str, size_bytes: u64) -> CreatePoolWithOptions {
-    CreatePoolWithOptions {
+pub fn file_pool(name: &str, size_bytes: u64) -> NewPool {
+    NewPool {
         name: name.into(),
         kind: PoolKind::Local,
         path: String::new(),

@@ -334,9 +334,13 @@ pub struct VerifyBackups {
 
 /// `POST /v1/backup-targets/{backup-target}/restore`: the VM to create from a backup. It is stopped.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(
+    feature = "schema",
+    derive(schemars::JsonSchema),
+    schemars(rename = "RestoreBackup")
+)]
 #[serde(deny_unknown_fields)]
-pub struct RestoreBackup {
+pub struct RestoreFromBackup {
     /// The complete ID of the backup.
     pub backup: String,
     /// The name of the new VM. The default is the original name, which must be free.

@@ -8,7 +8,7 @@ use super::DiskDefinition;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
-pub struct ReadBackupFiles {
+pub struct BackupFileQuery {
     /// The complete ID of the backup.
     pub backup: String,
     /// The path in the guest.
@@ -29,10 +29,10 @@ pub struct ReadBackupFiles {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct FileSearch {
     /// The request.
-    pub query: ReadBackupFiles,
+    pub query: BackupFileQuery,
     /// The disks in the backup.
     pub disks: Vec<DiskDefinition>,
-    /// For [`ReadBackupFiles::lost`], the lost ranges of each.
+    /// For [`BackupFileQuery::lost`], the lost ranges of each.
     pub lost: Vec<Vec<std::ops::Range<u64>>>,
 }
 

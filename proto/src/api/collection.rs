@@ -3,9 +3,7 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{
-    CreateGuest, CreateNetwork, CreatePool, CreatePoolWithOptions, CreateRule, CreateVolume,
-};
+use super::{CreateGuest, CreateNetwork, CreatePool, CreateRule, CreateVolume, NewPool};
 use super::{Guest, Image, Migration, Network, Node, Operation, Pool, Rule, Volume};
 
 /// The document of an object that is listed at `/v1/COLLECTION` and shown at `/v1/COLLECTION/NAME`.
@@ -32,7 +30,7 @@ impl CreateRequest for CreatePool {
     type Resource = Pool;
 }
 
-impl CreateRequest for CreatePoolWithOptions {
+impl CreateRequest for NewPool {
     type Resource = Pool;
 }
 

@@ -58,6 +58,7 @@ mod provisioning;
 mod rbd;
 mod rebalance;
 mod receiver;
+mod released;
 mod replication;
 mod resource;
 mod retained;
@@ -126,6 +127,7 @@ pub use rebalance::{
     SuggestedMove,
 };
 pub use receiver::{CreateReceiver, Notification, Receiver, ReceiverType};
+pub use released::*;
 pub use replication::*;
 pub use resource::*;
 pub use retained::{RestoreRetainedCopy, RetainedCopy, RetentionReason};

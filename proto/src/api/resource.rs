@@ -38,7 +38,7 @@ impl From<PoolKind> for cluster::PoolKind {
     }
 }
 
-/// `POST /v1/pools`: the storage pool to create. See also [`CreatePoolWithOptions`].
+/// `POST /v1/pools`: the storage pool to create. See also [`NewPool`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
@@ -69,7 +69,7 @@ pub struct CreatePool {
     schemars(rename = "CreatePool")
 )]
 #[serde(deny_unknown_fields)]
-pub struct CreatePoolWithOptions {
+pub struct NewPool {
     /// The name.
     #[cfg_attr(feature = "schema", schemars(with = "super::schema::NewName"))]
     pub name: String,
@@ -98,9 +98,13 @@ pub struct CreatePoolWithOptions {
 
 /// `PUT /v1/pools/{pool}/options`: the options of a local pool. Absent fields are unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(
+    feature = "schema",
+    derive(schemars::JsonSchema),
+    schemars(rename = "SetPool")
+)]
 #[serde(deny_unknown_fields)]
-pub struct SetPool {
+pub struct ConfigurePool {
     /// The size of a file-backed pool on each node, in bytes. No file shrinks, so it cannot be below the smallest one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub size_bytes: Option<u64>,

@@ -9,6 +9,7 @@ mod corruption;
 mod examples;
 mod golden;
 mod mutations;
+mod released_requests;
 mod round_trip;
 mod samples;
 mod types;

@@ -7,7 +7,7 @@ pub(crate) mod omissions;
 use godwit_control_plane::scheduler::Purpose;
 use godwit_control_plane::state::check_volume_name;
 use godwit_proto::api::{
-    CpuBaseline, CreateGuest, DiskDefinition, Failover, RestoreBackup, VmDefinition, labels,
+    CpuBaseline, CreateGuest, DiskDefinition, Failover, RestoreFromBackup, VmDefinition, labels,
 };
 use godwit_proto::cluster::{
     AccessRole, Guest, GuestPreferences, Network, NewGuest, OriginalVolume, PlannedVolume, Pool,
@@ -32,7 +32,7 @@ pub(crate) struct Plan {
 
 struct Planner<'a> {
     state: &'a Scoped<'a>,
-    request: &'a RestoreBackup,
+    request: &'a RestoreFromBackup,
     warnings: Vec<String>,
 }
 
@@ -82,7 +82,7 @@ pub(crate) async fn replace_forbidden_files(
 pub(crate) fn plan(
     state: &Scoped<'_>,
     definition: &VmDefinition,
-    request: &RestoreBackup,
+    request: &RestoreFromBackup,
     id: GuestId,
     warnings: Vec<String>,
 ) -> Result<Plan, CodedError> {

@@ -10,9 +10,9 @@ use godwit_backup::Id;
 use godwit_control_plane::scheduler::Purpose;
 use godwit_control_plane::state::State;
 use godwit_proto::api::{
-    BackupId, BackupList, BootBackup, CONSOLE_PROTOCOL, ClusterDump, CreateBackup,
-    CreateBackupVolume, DiskDefinition, FileSearch, PoolRoom, ReadBackupFiles, RepairBackups,
-    RestoreBackup, VerifyBackups, VmDefinition, Written,
+    BackupFileQuery, BackupId, BackupList, BootBackup, CONSOLE_PROTOCOL, ClusterDump, CreateBackup,
+    CreateBackupVolume, DiskDefinition, FileSearch, PoolRoom, RepairBackups, RestoreFromBackup,
+    VerifyBackups, VmDefinition, Written,
 };
 use godwit_proto::cluster::{
     AccessRole, BackupCommand, BackupDisk, BackupTarget, BootTest, Command, Job, NewBackupVolume,
@@ -332,7 +332,7 @@ async fn files(
     time: TimeLimit,
     connection: Connection,
     Name(name): Name,
-    Query(query): Query<ReadBackupFiles>,
+    Query(query): Query<BackupFileQuery>,
     mut request: Request,
 ) -> Result<Response, ApiError> {
     let (target, definition) = describe(&api, &time, &name, &query.backup).await?;
@@ -361,14 +361,14 @@ async fn boot_test(
     // What a repository says is only a claim.
     placing::boot(&api, &definition.guest).await?;
     let id = GuestId::from_bytes(random::id()?);
-    let restore = RestoreBackup {
+    let restore = RestoreFromBackup {
         name: Some(format!(
             "verify-{:08x}",
             u32::from_le_bytes(random::bytes()?)
         )),
         pool: request.pool.clone(),
         isolated: true,
-        ..RestoreBackup::default()
+        ..RestoreFromBackup::default()
     };
     let rooms = measure_pools(&api).await;
     queue(&api, &asked, |state| {
@@ -430,7 +430,7 @@ async fn create_volume(
 async fn restore(
     api: Api,
     time: TimeLimit,
-    Update(name, asked, request): Update<RestoreBackup>,
+    Update(name, asked, request): Update<RestoreFromBackup>,
 ) -> Result<Response, ApiError> {
     let (target, mut definition) = describe(&api, &time, &name, &request.backup).await?;
     let memory = raise_memory_for_firmware(&mut definition.guest);
@@ -519,7 +519,7 @@ fn restoring_node(
     state: &Scoped<'_>,
     new: &NewGuest,
     disks: &[PlannedVolume],
-    request: &RestoreBackup,
+    request: &RestoreFromBackup,
     rooms: &Rooms,
 ) -> Result<NodeId, CodedError> {
     if let Some(name) = &request.node {

@@ -2,7 +2,7 @@
 
 use axum::response::Response;
 use godwit_control_plane::state::check_pool_size;
-use godwit_proto::api::{self, CreatePoolWithOptions, PoolKind, SetPool};
+use godwit_proto::api::{self, ConfigurePool, NewPool, PoolKind};
 use godwit_proto::cluster::{Command, Pool, PoolChange, PoolOptions, ResourceCommand};
 use godwit_proto::codes::ErrorCode::FeatureLevel;
 use godwit_proto::id::PoolId;
@@ -27,10 +27,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
 }
 
 /// The command that creates a pool with options. `None` if the request has none.
-pub(super) fn creation(
-    id: PoolId,
-    request: &CreatePoolWithOptions,
-) -> Result<Option<ResourceCommand>, ApiError> {
+pub(super) fn creation(id: PoolId, request: &NewPool) -> Result<Option<ResourceCommand>, ApiError> {
     let options = PoolOptions {
         size_bytes: request.size_bytes,
         direct_io: request.direct_io,
@@ -61,7 +58,7 @@ pub(super) fn creation(
 
 async fn set_options(
     api: Api,
-    Update(name, asked, request): Update<SetPool>,
+    Update(name, asked, request): Update<ConfigurePool>,
 ) -> Result<Response, ApiError> {
     api.change_object::<Pool>(&asked, |state| {
         let set = PoolChange::Set {

@@ -2,7 +2,7 @@
 
 use axum::http::StatusCode;
 use axum::response::Response;
-use godwit_proto::api::{self, CephAccess, CreatePoolWithOptions, PoolKind};
+use godwit_proto::api::{self, CephAccess, NewPool, PoolKind};
 use godwit_proto::cluster::{Command, Pool, RbdPool, ResourceCommand};
 use godwit_proto::codes::ErrorCode::{Disk, FeatureLevel};
 use godwit_proto::id::PoolId;
@@ -31,7 +31,7 @@ pub(super) async fn create_pool(
     api: &Api,
     change: &ChangeRequest,
     id: PoolId,
-    request: CreatePoolWithOptions,
+    request: NewPool,
 ) -> Result<Response, ApiError> {
     let (PoolKind::Rbd, "", Some(pool), Some(access)) =
         (request.kind, &*request.path, request.rbd_pool, request.ceph)

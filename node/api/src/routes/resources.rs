@@ -4,7 +4,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use godwit_control_plane::health;
 use godwit_network::{BRIDGE, Range};
-use godwit_proto::api::{self, CreateNetwork, CreatePoolWithOptions, CreateVolume, PoolKind};
+use godwit_proto::api::{self, CreateNetwork, CreateVolume, NewPool, PoolKind};
 use godwit_proto::cluster::{
     Command, FeatureLevel, Network, Object, ObjectRef, Pool, ResourceCommand, Volume, VolumeContent,
 };
@@ -160,7 +160,7 @@ async fn create_pool(
     api: Api,
     requester: Requester,
     _: NoQuery,
-    Json(request): Json<CreatePoolWithOptions>,
+    Json(request): Json<NewPool>,
 ) -> Result<Response, ApiError> {
     api.access.concerns(None, &request.name);
     let id = PoolId::from_bytes(random::id()?);
@@ -223,10 +223,7 @@ async fn create_pool(
 }
 
 /// The marker reveals other spellings of a directory, but only once a node has written it, and only on that node.
-fn check_path_is_free(
-    state: &Scoped<'_>,
-    request: &CreatePoolWithOptions,
-) -> Result<(), CodedError> {
+fn check_path_is_free(state: &Scoped<'_>, request: &NewPool) -> Result<(), CodedError> {
     let path = std::path::Path::new(&request.path);
     let mut others = state
         .pools()

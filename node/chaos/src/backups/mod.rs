@@ -10,7 +10,7 @@ use std::time::Duration;
 use godwit_client::{Call, Client};
 use godwit_proto::api::{
     BackupTarget, CreateBackup, CreateBackupSchedule, CreateBackupTarget, Guest, Job,
-    RestoreBackup, Retention, Written,
+    RestoreFromBackup, Retention, Written,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::Timestamp;
@@ -94,13 +94,13 @@ enum End {
 }
 
 pub(crate) fn restore(api: &Client, backup: &str, name: &str) -> Call<Written<Job>> {
-    let request = RestoreBackup {
+    let request = RestoreFromBackup {
         backup: backup.into(),
         name: Some(name.into()),
         isolated: true,
-        ..RestoreBackup::default()
+        ..RestoreFromBackup::default()
     };
-    api.restore_backup(TARGET, &request)
+    api.restore_from_backup(TARGET, &request)
 }
 
 pub(crate) fn latest_backup(api: &Client, vm: &str) -> Result<String, Failure> {

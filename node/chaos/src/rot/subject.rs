@@ -8,7 +8,7 @@ use godwit_client::{Call, Client, NewImage, Outcome, Part, StopMode};
 use godwit_proto::api::{
     BackupTarget, CloneGuest, CreateBackup, CreateBackupTarget, CreateGuest, CreateSnapshot,
     CreateTemplate, CreateVolume, Guest, GuestState, Image, Intent, Job, MigrateGuest, Migration,
-    NewDisk, Provisioning, ReplicaState, RestoreBackup, RetainedCopy, Rollback, Snapshot,
+    NewDisk, Provisioning, ReplicaState, RestoreFromBackup, RetainedCopy, Rollback, Snapshot,
     StartGuest, Volume, Written,
 };
 
@@ -448,13 +448,13 @@ impl<'a> Subject<'a> {
     }
 
     fn restore_backup(&mut self) -> Result<String, NoCopy> {
-        let request = RestoreBackup {
+        let request = RestoreFromBackup {
             backup: self.prepared.clone(),
             name: Some(COPY.into()),
             isolated: true,
-            ..RestoreBackup::default()
+            ..RestoreFromBackup::default()
         };
-        self.run_job(&self.api.restore_backup(NAME, &request))?;
+        self.run_job(&self.api.restore_from_backup(NAME, &request))?;
         Ok(self.copied_volume()?)
     }
 

@@ -11,7 +11,9 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use godwit_proto::api::{Backup, BackupList, CreateBackup, Guest, RestoreBackup, VerifyBackups};
+use godwit_proto::api::{
+    Backup, BackupList, CreateBackup, Guest, RestoreFromBackup, VerifyBackups,
+};
 use godwit_proto::codes::CodedError;
 use godwit_system::size::bytes;
 use serde_json::json;
@@ -227,7 +229,7 @@ impl Restore {
         let vm = session.stored_name(&self.vm)?;
         let warn = |text: String| session.warn(&[text]);
         let backup = self.which.find(&list.items, Some(&vm), warn)?;
-        let request = RestoreBackup {
+        let request = RestoreFromBackup {
             backup: backup.id.clone(),
             name: self.name.clone(),
             pool: self.pool.clone(),
@@ -238,7 +240,7 @@ impl Restore {
             skip_damaged: self.skip_damaged,
         };
         let name = beside(&vm, self.name.as_ref().unwrap_or(&vm));
-        let call = session.client.restore_backup(&target, &request);
+        let call = session.client.restore_from_backup(&target, &request);
         job::run(session, call, self.wait, |_| {
             let backup = select::describe(backup);
             format!("created VM {name} from {backup}; start it with `godwit vm start {name}`")

@@ -1,7 +1,7 @@
 //! `godwit pool`.
 
 use clap::{Subcommand, ValueEnum};
-use godwit_proto::api::{CreatePoolWithOptions, Pool, PoolKind, SetPool};
+use godwit_proto::api::{ConfigurePool, NewPool, Pool, PoolKind};
 use godwit_proto::cluster;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_system::size::{Size, bytes};
@@ -103,7 +103,7 @@ impl Managed for Pool {
                 rbd_pool,
                 ceph,
             } => {
-                let request = CreatePoolWithOptions {
+                let request = NewPool {
                     name: name.clone(),
                     kind: match kind {
                         Some(KindArg::Shared) => PoolKind::Shared,
@@ -139,7 +139,7 @@ impl Managed for Pool {
                 verify_reads,
                 ceph,
             } => {
-                let options = SetPool {
+                let options = ConfigurePool {
                     size_bytes: size.map(|size| size.0),
                     direct_io: *direct_io,
                     verify_reads: *verify_reads,
@@ -230,11 +230,11 @@ fn show(session: &Session, pool: &str) -> Result<(), CodedError> {
 fn set(
     session: &mut Session,
     pool: &str,
-    options: &SetPool,
+    options: &ConfigurePool,
     ceph: &CephArgs,
 ) -> Result<(), CodedError> {
     let access = ceph.read()?;
-    if access.is_none() && *options == SetPool::default() {
+    if access.is_none() && *options == ConfigurePool::default() {
         return Err(usage(
             "nothing to change",
             "specify --size, --direct-io, --verify-reads, or --conf and --keyring",
@@ -243,7 +243,7 @@ fn set(
     let pool = session.find::<Pool>(pool, Purpose::End)?;
     let updated = session.change(match access {
         Some(access) => session.client.set_ceph_access(&pool, &access),
-        None => session.client.set_pool_options(&pool, options),
+        None => session.client.configure_pool(&pool, options),
     })?;
     if options.size_bytes.is_some() {
         await_files(&session.client, &pool)?;

@@ -4,7 +4,7 @@ use std::io::{self, Read};
 use std::ops::Range;
 
 use godwit_backup::{Id, Reader};
-use godwit_proto::api::{FileRecord, FileSearch, ReadBackupFiles, VmDefinition};
+use godwit_proto::api::{BackupFileQuery, FileRecord, FileSearch, VmDefinition};
 use godwit_proto::cluster::{CopyDamage, JobResult, limits};
 
 use super::repository::DEFINITION;
@@ -71,7 +71,7 @@ fn list_files(
             .find(|disk| disk.file == *name)
             .cloned()
     });
-    let query = ReadBackupFiles {
+    let query = BackupFileQuery {
         backup: backup.to_string(),
         path: String::new(),
         disk: None,

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use godwit_client::Part;
 use godwit_daemon::jobs::worker::files::RESTORE_INSTEAD;
-use godwit_proto::api::{Backup, Consistency, FileEntry, FileKind, FileRecord, ReadBackupFiles};
+use godwit_proto::api::{Backup, BackupFileQuery, Consistency, FileEntry, FileKind, FileRecord};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::Timestamp;
 use godwit_system::interrupt::LastWords;
@@ -104,8 +104,8 @@ fn find_backup<'a>(
 }
 
 impl Source {
-    fn query(&self, backup: &Backup, path: &str, content: bool) -> ReadBackupFiles {
-        ReadBackupFiles {
+    fn query(&self, backup: &Backup, path: &str, content: bool) -> BackupFileQuery {
+        BackupFileQuery {
             backup: backup.id.clone(),
             path: path.into(),
             disk: self.disk.clone(),
@@ -127,12 +127,12 @@ fn receive(
     session: &Session,
     target: &str,
     backup: &Backup,
-    query: &ReadBackupFiles,
+    query: &BackupFileQuery,
     ignore_journal: bool,
     mut take: impl FnMut(Item<'_>) -> Result<(), CodedError>,
 ) -> Result<(), CodedError> {
     session.client.block_on(async {
-        let mut stream = session.client.read_backup_files(target, query).await?;
+        let mut stream = session.client.query_backup_files(target, query).await?;
         loop {
             let record = match stream.next().await? {
                 Part::Data(FileRecord::OFFSET, record) => serde_json::from_slice(record),
@@ -203,7 +203,7 @@ impl Ls {
                 session,
                 &target,
                 backup,
-                &ReadBackupFiles {
+                &BackupFileQuery {
                     lost: true,
                     ..query
                 },
@@ -233,7 +233,7 @@ fn list_lost(
     session: &Session,
     target: &str,
     backup: &Backup,
-    query: &ReadBackupFiles,
+    query: &BackupFileQuery,
 ) -> Result<(), CodedError> {
     let mut lost = Vec::new();
     receive(session, target, backup, query, true, |item| {
