@@ -114,6 +114,7 @@ pub(crate) fn is_needed_by(state: &State, guest: &Guest, fault: Fault) -> bool {
         | Fault::Unresponsive(_)
         | Fault::DiskStalled(_)
         | Fault::DiskErrors(_)
+        | Fault::BackupUnreadable(_)
         | Fault::DataDirectory => false,
     }
 }

@@ -44,6 +44,7 @@ pub fn summary(state: &State, fault: Fault) -> String {
         Fault::DiskStalled(id) => format!("VM {} is waiting for a disk", vm_name(id)),
         Fault::DiskRetries(id) => format!("the disk I/O of VM {} fails", vm_name(id)),
         Fault::DiskErrors(id) => format!("VM {} gets I/O errors", vm_name(id)),
+        Fault::BackupUnreadable(id) => format!("VM {} cannot read an attached backup", vm_name(id)),
     }
 }
 

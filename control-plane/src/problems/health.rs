@@ -77,6 +77,10 @@ fn of_condition(state: &State, node: &Node, condition: &Condition) -> Option<Pro
             );
             return Some(Problem::of(Kind::VmStalled, vm).because(&detail));
         }
+        Fault::BackupUnreadable(id) => {
+            let vm = health::reported_guest(state, node.id, id)?;
+            return Some(Problem::of(Kind::VmBackupUnreadable, vm).because(&condition.detail));
+        }
         Fault::Link(_) | Fault::DiskErrors(_) | Fault::DiskRetries(_) => return None,
     };
     Some(problem.because(&health::describe(state, condition)))

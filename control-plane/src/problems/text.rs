@@ -246,6 +246,12 @@ const fn wording(kind: Kind) -> (Severity, &'static str, &'static str, &'static 
             "% VMs have had disk errors",
             "A guest's file systems may have become read-only. Once the storage works, run `godwit vm reboot`.",
         ),
+        Kind::VmBackupUnreadable => (
+            Warning,
+            "VM % cannot read an attached backup",
+            "% VMs cannot read an attached backup",
+            "Check the backup and its target. If the reads keep failing, remove the disk with `godwit vm disk remove`, and attach it again.",
+        ),
         Kind::IdentityExpiring => (
             Warning,
             "Identity % is expiring",

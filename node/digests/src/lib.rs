@@ -5,15 +5,18 @@
 //! | [`sector`] | the unit in which digests are stored, and which of a replica's are valid |
 //! | [`stored`] | reads and writes the digests of a file that no writer has open |
 //! | `table` | the digests of one file |
+//! | `combine` | rebuilds a region from copies that are damaged in different blocks |
 //! | `scan` | computes the digests of files, and reads the blocks that they share once |
 
 #![forbid(unsafe_code)]
 
+mod combine;
 mod scan;
 pub mod sector;
 pub mod stored;
 mod table;
 
+pub use combine::combine;
 pub use godwit_proto::replica_file::REGION_BYTES;
 pub use scan::{Reading, Scanner};
 pub use table::{Damage, Table};

@@ -78,3 +78,32 @@ fn damaged_or_outdated_digests_are_missing_and_never_wrong() {
     data.set_modified(std::time::UNIX_EPOCH).unwrap();
     assert_eq!(read(&bytes), Table::default());
 }
+
+#[test]
+fn copies_are_combined_unless_a_block_is_damaged_in_all_or_too_many_differ() {
+    let intact = Vec::from_iter((0..20 * 4096 + 512).map(|at: u32| (at % 251) as u8));
+    let damaged = |blocks: &[usize], bit: u8| {
+        let mut data = intact.clone();
+        blocks.iter().for_each(|block| data[block * 4096] ^= bit);
+        data
+    };
+    let many = Vec::from_iter(0..12);
+    for (first, second, is_found) in [
+        (&[1][..], &[20][..], true),
+        (&[1, 2, 3], &[4, 5], true),
+        (&[1, 2], &[2], false),
+        (&many, &[13], false),
+    ] {
+        let versions = [damaged(first, 1), damaged(second, 2)];
+        let found = crate::combine(
+            4096,
+            3 * crate::REGION_BYTES,
+            crate::digest_of(3, &intact),
+            &versions,
+        );
+        assert!(
+            found == is_found.then(|| intact.clone()),
+            "{first:?} {second:?}"
+        );
+    }
+}

@@ -50,6 +50,10 @@ pub(crate) fn check(own: &str, nodes: &[Node]) -> Vec<Finding> {
                 ErrorCode::Disk,
                 "check the VM's pool and replicas, and the kernel log",
             ),
+            ConditionKind::VmBackupUnreadable => (
+                ErrorCode::Disk,
+                "check the backup and its target; if the reads keep failing, remove the disk, and attach it again",
+            ),
             // The checks of the members report these, for all nodes.
             ConditionKind::ClockSkew | ConditionKind::Silent => return None,
             ConditionKind::Unknown => (ErrorCode::Other, "see `godwit cluster status`"),

@@ -57,6 +57,8 @@ pub enum ConditionKind {
     VmDiskErrors,
     /// The reads or writes of a VM fail in a shared pool, and are being retried.
     VmDiskRetries,
+    /// A VM cannot read a backup that is attached to it.
+    VmBackupUnreadable,
     /// A kind that this version does not know.
     #[serde(other)]
     Unknown,
@@ -81,6 +83,7 @@ impl From<Fault> for ConditionKind {
             Fault::DiskStalled(_) => Self::VmDiskStalled,
             Fault::DiskErrors(_) => Self::VmDiskErrors,
             Fault::DiskRetries(_) => Self::VmDiskRetries,
+            Fault::BackupUnreadable(_) => Self::VmBackupUnreadable,
         }
     }
 }

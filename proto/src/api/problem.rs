@@ -152,6 +152,8 @@ pub enum ProblemKind {
     IdentityExpiring,
     /// A VM has got I/O errors from its storage in the last 24 hours, and has not been restarted since.
     VmDiskErrors,
+    /// A VM cannot read a backup that is attached to it.
+    VmBackupUnreadable,
     /// A kind that this version does not know.
     #[serde(other)]
     Unknown,

@@ -47,6 +47,8 @@ pub enum Fault {
     DiskErrors(GuestId),
     /// The reads or writes of this VM fail in a shared pool, and are being retried.
     DiskRetries(GuestId),
+    /// This VM cannot read a backup that is attached to it.
+    BackupUnreadable(GuestId),
 }
 
 impl Fault {
@@ -57,7 +59,8 @@ impl Fault {
             Self::Unresponsive(id)
             | Self::DiskStalled(id)
             | Self::DiskErrors(id)
-            | Self::DiskRetries(id) => Some(id),
+            | Self::DiskRetries(id)
+            | Self::BackupUnreadable(id) => Some(id),
             _ => None,
         }
     }

@@ -6,7 +6,7 @@
 //! - One block rots in a run. Copies may inherit the damage until a scrub has found it.
 
 use godwit_proto::cluster::{
-    Command, ObjectRef, ReplicaChange, Volume, VolumeReplica, WriterReport,
+    Command, ObjectRef, ReplicaChange, SyncState, Volume, VolumeReplica, WriterReport,
 };
 use godwit_proto::id::{NodeId, Timestamp};
 
@@ -77,9 +77,35 @@ impl World {
         self.open(&volume, replica)?;
         self.note(|| format!("replica {} of {} rots", replica.id, volume.id));
         self.file_mut(&volume, replica).is_rotten = true;
-        if self.random.one_in(2) {
-            self.ask_change(volume.id, ReplicaChange::Scrub);
+        match self.random.below(4) {
+            0 => drop(self.ask_change(volume.id, ReplicaChange::Scrub)),
+            1 if self.state.has_level_5() => {
+                let found = ReplicaChange::Mismatch {
+                    replica: replica.id,
+                    offset: 0,
+                    lost_bytes: 0,
+                };
+                self.propose_change(&volume, found);
+            }
+            _ => {}
         }
+        Some(())
+    }
+
+    /// A first copy finds its pool nearly full, and gives up its space (POOL-09).
+    pub(super) fn yield_space(&mut self) -> Option<()> {
+        let copies = self.state.volumes().flat_map(|volume| {
+            let replicas = volume
+                .mirrored()
+                .into_iter()
+                .flat_map(|found| &found.replicas);
+            let new = replicas.filter(|one| one.sync == SyncState::New && self.is_up(one.node));
+            new.map(|replica| (volume.clone(), replica.id))
+        });
+        let (volume, id) =
+            self.pick(Vec::from_iter(copies.filter(|_| self.state.has_level_5())))?;
+        self.note(|| format!("replica {id} of {} yields its space", volume.id));
+        self.propose_change(&volume, ReplicaChange::Yield(id, 1 << 20));
         Some(())
     }
 

@@ -114,6 +114,7 @@ fn run(seed: u64, level: FeatureLevel) -> (World, u64) {
                 past = world.hosts.clone();
                 None
             }
+            (9 | 10, _) => world.yield_space(),
             _ => None,
         };
         // Most can go wrong before the cluster has noticed a fault.

@@ -34,9 +34,19 @@ impl State {
                 user: format!("job {}", job.meta.name),
             });
         }
-        match guest.template.volumes.iter().any(|found| found.id == disk) {
-            true => Ok(()),
-            false => Err(Refusal::invalid("disk", "must be one of the VM's")),
+        let mut disks = guest.template.volumes.iter();
+        let disk = disks.find(|found| found.id == disk);
+        let disk = disk.ok_or_else(|| Refusal::invalid("disk", "must be one of the VM's"))?;
+        // An image has no mark, so the volumes from it would look intact.
+        match self.volume(disk.volume) {
+            Some(volume) if self.has_level_5() && volume.damage().is_some() => {
+                Err(Refusal::volume_state(
+                    volume,
+                    "is marked as damaged",
+                    "restore its data and run `godwit volume clear-damage`, or accept the damage with `godwit volume export` and `godwit image import`",
+                ))
+            }
+            _ => Ok(()),
         }
     }
 

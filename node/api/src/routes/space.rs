@@ -105,7 +105,7 @@ fn copies_of(state: &State, volumes: &[VolumeId]) -> Copies {
         let Some(found) = &volume.replication else {
             continue;
         };
-        // A node has two replicas during a move to another pool.
+        // A node has two replicas while its volume changes pools.
         for replica in found
             .replicas
             .iter()

@@ -1,6 +1,7 @@
 //! The step `rot-data`: damages every kind of stored data, has it copied in every way, and reads the copies' files. A copy must
 //! be intact if any node has the intact data. Otherwise the operation must fail, or the copy must be marked as damaged.
 
+mod attached;
 mod content;
 mod subject;
 
@@ -38,6 +39,8 @@ enum Operation {
     Migration,
     Resync,
     Restore,
+    RestorePastDamage,
+    Attach,
     NewVolume,
 }
 
@@ -45,12 +48,14 @@ enum Operation {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Nodes {
     One,
+    /// All, in different blocks of the same regions.
+    Each,
     All,
 }
 
 /// Damage to the backup and to all copies of the image is permanent, so those cases are the last.
-const CASES: [(Stored, Nodes, Operation); 26] = {
-    use Nodes::{All, One};
+const CASES: [(Stored, Nodes, Operation); 32] = {
+    use Nodes::{All, Each, One};
     use Stored::{Image, RetainedCopy, RunningDisk, StoppedDisk};
     [
         (RunningDisk, One, Operation::Snapshot),
@@ -75,8 +80,14 @@ const CASES: [(Stored, Nodes, Operation); 26] = {
         (Stored::Snapshot, One, Operation::Clone),
         (Stored::Snapshot, One, Operation::Export),
         (Stored::Snapshot, One, Operation::Resync),
+        (RunningDisk, Each, Operation::Snapshot),
+        (StoppedDisk, Each, Operation::Backup),
+        (RunningDisk, Each, Operation::Migration),
+        (Stored::Snapshot, Each, Operation::Rollback),
         (RetainedCopy, All, Operation::Restore),
         (Stored::Backup, All, Operation::Restore),
+        (Stored::Backup, All, Operation::RestorePastDamage),
+        (Stored::Backup, All, Operation::Attach),
         (Image, One, Operation::NewVolume),
         (Image, All, Operation::NewVolume),
     ]
@@ -99,7 +110,10 @@ pub(crate) fn perform(
             .min(MAX_BLOCKS);
         let content = Content::random(&mut random, count);
         let mut subject = Subject::new(target, content, workload.timeout)?;
-        for (stored, nodes, operation) in CASES {
+        let cases = CASES
+            .into_iter()
+            .filter(|(.., operation)| *operation != Operation::Attach || attached::is_possible());
+        for (stored, nodes, operation) in cases {
             let offsets = subject.content.choose_bytes(&mut random);
             let case = format!("{operation:?} of {stored:?} with damage on {nodes:?} nodes");
             workload.journal.note(&case);
@@ -107,7 +121,7 @@ pub(crate) fn perform(
                 subject.prepare(stored)?;
                 subject.damage(stored, nodes, &offsets)?;
                 let is_intact = judge(&subject.copy(stored, operation)?, &subject.content, nodes)?;
-                if nodes == Nodes::One {
+                if nodes != Nodes::All {
                     subject.require_no_alarm()?;
                 }
                 subject.delete_vms().map(|()| is_intact)

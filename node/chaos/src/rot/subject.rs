@@ -14,14 +14,15 @@ use godwit_proto::api::{
 
 use super::content::{Content, invert_bits};
 use super::{Nodes, Operation, Stored};
+use crate::canary_disk::BLOCK_BYTES;
 use crate::copies::await_job;
 use crate::faults::FaultyLab;
 use crate::replicas;
 use crate::workload::{CANARY_MEMORY_BYTES, Failure, Target, require, retry};
 
 /// The name of the VM, its volume, the image and the target, and the start of the names of all copies.
-const NAME: &str = "rot-data";
-const COPY: &str = "rot-data-copy";
+pub(super) const NAME: &str = "rot-data";
+pub(super) const COPY: &str = "rot-data-copy";
 
 /// The result of an operation.
 pub(super) enum Copy {
@@ -55,12 +56,12 @@ impl NoCopy {
 
 pub(super) struct Subject<'a> {
     target: &'a mut FaultyLab,
-    api: Client,
+    pub(super) api: Client,
     pub(super) content: Content,
     timeout: Duration,
     repository: PathBuf,
     /// The ID of the snapshot, retained copy or backup that the case has prepared.
-    prepared: String,
+    pub(super) prepared: String,
 }
 
 impl<'a> Subject<'a> {
@@ -169,7 +170,7 @@ impl<'a> Subject<'a> {
                 "disk-images".into(),
                 self.api.show::<Image>(NAME).wait()?.id,
             ),
-            Stored::Backup => return self.damage_pack(offsets).map_err(file_error),
+            Stored::Backup => return self.damage_packs(offsets).map_err(file_error),
         };
         let count = if nodes == Nodes::One { 1 } else { usize::MAX };
         let directories = self.target.lab.data_dirs().into_iter().take(count);
@@ -180,24 +181,36 @@ impl<'a> Subject<'a> {
         };
         files.retain(|path| path.to_string_lossy().contains(&name) && is_data(path));
         require(!files.is_empty(), || format!("there is no file {name}"))?;
-        files
-            .iter()
-            .try_for_each(|path| invert_bits(path, offsets))
+        let step = if nodes == Nodes::Each {
+            BLOCK_BYTES as u64
+        } else {
+            0
+        };
+        (0..)
+            .zip(&files)
+            .try_for_each(|(index, path)| {
+                invert_bits(
+                    path,
+                    &Vec::from_iter(offsets.iter().map(|offset| offset ^ (index * step))),
+                )
+            })
             .map_err(file_error)
     }
 
-    /// The largest pack has the disk's data.
-    fn damage_pack(&self, offsets: &[u64]) -> io::Result<()> {
-        let packs = files_in(&self.repository.join("data"))
-            .into_iter()
-            .flat_map(|dir| files_in(&dir));
-        let sized = packs.filter_map(|path| Some((path.metadata().ok()?.len(), path)));
-        let (size, path) = sized.max().ok_or(io::ErrorKind::NotFound)?;
-        // Its end has its header, which no restore reads.
-        invert_bits(
-            &path,
-            &Vec::from_iter(offsets.iter().map(|offset| offset % (size / 2))),
-        )
+    /// Only the packs with the disk's data are larger than a block. Each backup after a finding has stored that again.
+    fn damage_packs(&self, offsets: &[u64]) -> io::Result<()> {
+        let directories = files_in(&self.repository.join("data"));
+        for path in directories.iter().flat_map(|dir| files_in(dir)) {
+            let size = path.metadata()?.len();
+            if size > BLOCK_BYTES as u64 {
+                // Its end has its header, which no restore reads.
+                invert_bits(
+                    &path,
+                    &Vec::from_iter(offsets.iter().map(|offset| offset % (size / 2))),
+                )?;
+            }
+        }
+        Ok(())
     }
 
     pub(super) fn copy(&mut self, stored: Stored, operation: Operation) -> Result<Copy, Failure> {
@@ -250,9 +263,13 @@ impl<'a> Subject<'a> {
             }
             Operation::Backup => {
                 self.prepared = self.back_up()?;
-                self.restore_backup()?
+                self.restore_backup(false)?
             }
-            Operation::Restore if stored == Stored::Backup => self.restore_backup()?,
+            Operation::Restore if stored == Stored::Backup => self.restore_backup(false)?,
+            Operation::RestorePastDamage => {
+                self.restore_backup(true).map_err(NoCopy::unexpected)?
+            }
+            Operation::Attach => return Ok(self.read_attached().map(Copy::Failed)?),
             Operation::Restore => {
                 let copies = self.api.list::<RetainedCopy>().wait()?.items;
                 let copy = copies.iter().find(|copy| copy.file_id == self.prepared);
@@ -360,7 +377,7 @@ impl<'a> Subject<'a> {
         self.target.lab.names()[index].clone()
     }
 
-    fn until<T>(
+    pub(super) fn until<T>(
         &mut self,
         mut attempt: impl FnMut(&Client) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
@@ -447,11 +464,12 @@ impl<'a> Subject<'a> {
             .unwrap_or_default())
     }
 
-    fn restore_backup(&mut self) -> Result<String, NoCopy> {
+    fn restore_backup(&mut self, skip_damaged: bool) -> Result<String, NoCopy> {
         let request = RestoreFromBackup {
             backup: self.prepared.clone(),
             name: Some(COPY.into()),
             isolated: true,
+            skip_damaged,
             ..RestoreFromBackup::default()
         };
         self.run_job(&self.api.restore_from_backup(NAME, &request))?;

@@ -113,7 +113,8 @@ fn has_subject(state: &State, fault: Fault) -> bool {
         Fault::Unresponsive(id)
         | Fault::DiskStalled(id)
         | Fault::DiskErrors(id)
-        | Fault::DiskRetries(id) => state.guest(id).is_some(),
+        | Fault::DiskRetries(id)
+        | Fault::BackupUnreadable(id) => state.guest(id).is_some(),
         Fault::Cpu | Fault::Clock | Fault::Silent | Fault::DataDirectory => true,
     }
 }

@@ -6,6 +6,7 @@ use godwit_proto::cluster::MachineDisk;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_rbd::Attachment;
 
+use super::backup_status::StatusFile;
 use super::orders::vanished;
 use super::protocol::Order;
 use super::worker_process::Worker;
@@ -26,14 +27,24 @@ impl Jobs {
         let found = found.ok_or_else(vanished)?;
         let access = match self.access(found.target).await {
             Err(error) if must_work => return Err(error),
-            access => access.inspect_err(|error| tracing::warn!(%error, disk = disk.id, "the disk of a backup is unreadable")).ok(),
+            access => access.map_err(|error| error.to_string()),
         };
         let backup = found
             .backup
             .parse()
             .map_err(|_| CodedError::new(ErrorCode::RequestInvalid, "invalid backup ID"))?;
         let (device, mount) = godwit_rbd::mount()?;
-        let order = Order::Present(access, backup, found.file, disk.size_bytes);
+        let order = Order::Present {
+            access,
+            backup,
+            file: found.file,
+            size_bytes: disk.size_bytes,
+            status_path: StatusFile::path(
+                dir,
+                &disk.id,
+                u64::from_le_bytes(godwit_system::random::bytes()?),
+            ),
+        };
         let mut worker = Worker::start_with(self, &order, device.into()).await?;
         worker.result::<()>(self).await?;
         worker.detach();

@@ -13,6 +13,7 @@
 mod api_backend;
 mod attach;
 mod attempt;
+pub(crate) mod backup_status;
 mod boot_test;
 pub(crate) mod changes;
 mod clones;

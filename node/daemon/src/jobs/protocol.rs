@@ -37,9 +37,16 @@ pub(super) enum Order {
     Backup(Access, Disks, Box<BackupOrder>),
     /// With the file of each output, and whether to continue past damage.
     Restore(Access, Id, Vec<(String, Output)>, bool),
-    /// Serve a file of a backup on the FUSE device that is standard output, until its last user has closed it. Without access, all
-    /// reads fail. The result comes first, and the worker outlives the daemon.
-    Present(Option<Access>, Id, String, u64),
+    /// Serve a file of a backup on the FUSE device that is standard output, until its last user has closed it. The result comes
+    /// first, and the worker outlives the daemon.
+    Present {
+        /// Or why there is none. All reads fail then.
+        access: Result<Access, String>,
+        backup: Id,
+        file: String,
+        size_bytes: u64,
+        status_path: std::path::PathBuf,
+    },
     Verify {
         access: Access,
         vm: Option<String>,

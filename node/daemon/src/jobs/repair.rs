@@ -5,9 +5,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use godwit_digests::{REGION_BYTES, Reading, Scanner, Table, digest_of};
+use godwit_control_plane::state::State;
+use godwit_digests::{BLOCK_BYTES, REGION_BYTES, Reading, Scanner, Table, combine, digest_of};
 use godwit_peers::peers::Duplex;
-use godwit_proto::cluster::{Command, ReplicaChange, ReplicaCommand};
+use godwit_proto::cluster::{Command, ReplicaChange, ReplicaCommand, SyncState, Volume};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{NodeId, VolumeId};
 use godwit_proto::peer::{DataRequest, PeerRequest};
@@ -23,6 +24,8 @@ use crate::threads::run_blocking;
 
 /// How long a node may take for a region.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a rollback waits for the scrub of its memory.
+const REPAIR_TIMEOUT: Duration = Duration::from_mins(10);
 
 impl Jobs {
     /// The content of a region that matches `digest`, in Base64. Any replica may have it, because the digest proves it.
@@ -44,12 +47,15 @@ impl Jobs {
                 .filter(|node| *node != self.me && state.holds_lease(*node))
                 .collect()
         });
+        let encode = |data: &[u8]| block_in_place(|| data_encoding::BASE64.encode(data));
+        let mut versions = Vec::new();
         for node in nodes {
             match timeout(FETCH_TIMEOUT, self.fetch_region(node, id, region)).await {
                 Ok(Ok(data)) if digest_of(region, &data) == digest => {
-                    return Some(block_in_place(|| data_encoding::BASE64.encode(&data)));
+                    return Some(encode(&data));
                 }
-                Ok(Ok(_)) => {
+                Ok(Ok(data)) => {
+                    versions.push(data);
                     tracing::warn!(volume = %id, %node, region, "another replica fails the digest too");
                 }
                 failed => {
@@ -57,7 +63,11 @@ impl Jobs {
                 }
             }
         }
-        None
+        if !versions.is_empty() {
+            versions.extend(self.read_region(self.me, id, region).await.ok());
+        }
+        let start = region * REGION_BYTES;
+        block_in_place(|| combine(BLOCK_BYTES, start, digest, &versions)).map(|data| encode(&data))
     }
 
     async fn fetch_region(
@@ -80,13 +90,13 @@ impl Jobs {
         Ok(data)
     }
 
-    /// Serves a node that has the volume in sync, and so has the same data.
-    pub(super) async fn send_region(
-        self: &Arc<Self>,
+    /// Reads this node's replica for a node that has the volume in sync, and so has the same data.
+    async fn read_region(
+        &self,
         from: NodeId,
         id: VolumeId,
         region: u64,
-    ) -> Result<Box<dyn Duplex>, CodedError> {
+    ) -> Result<Vec<u8>, CodedError> {
         let found = self.log.with_state(|state| {
             let volume = state
                 .volume(id)
@@ -95,11 +105,11 @@ impl Jobs {
             let own = volume
                 .mirrored()?
                 .on(self.me)
-                .filter(|own| own.sync != godwit_proto::cluster::SyncState::New)?;
+                .filter(|own| own.sync != SyncState::New)?;
             (region < volume.size_bytes.div_ceil(REGION_BYTES)).then_some(())?;
             Some((state.pool(own.pool)?.clone(), volume.clone()))
         });
-        let ((pool, volume), permit) = (found.ok_or_else(vanished)?, self.permit()?);
+        let (pool, volume) = found.ok_or_else(vanished)?;
         let storage = self.storage.clone();
         let read = move || {
             let (file, _) = storage.volume_file(&pool, &volume, JobAccess::Read, Path::new(""))?;
@@ -110,7 +120,17 @@ impl Jobs {
                 .and_then(|file| file.read_exact_at(&mut data, range.start));
             read.map(|()| data).map_err(other_error)
         };
-        let (data, (mut own, other)) = (run_blocking(read).await??, duplex(1 << 20));
+        run_blocking(read).await?
+    }
+
+    pub(super) async fn send_region(
+        self: &Arc<Self>,
+        from: NodeId,
+        id: VolumeId,
+        region: u64,
+    ) -> Result<Box<dyn Duplex>, CodedError> {
+        let permit = self.permit()?;
+        let (data, (mut own, other)) = (self.read_region(from, id, region).await?, duplex(1 << 20));
         tokio::spawn(async move {
             // The other node may have given up.
             let _ = timeout(FETCH_TIMEOUT, own.write_all(&data)).await;
@@ -121,9 +141,7 @@ impl Jobs {
 
     /// Reports that this node's replica fails a digest. If that fails, the next copy or scrub finds it again.
     pub(super) async fn report_mismatch(&self, volume: VolumeId, offset: u64, lost_bytes: u64) {
-        let own = |state: &godwit_control_plane::state::State| {
-            Some(state.volume(volume)?.replication.as_ref()?.on(self.me)?.id)
-        };
+        let own = |state: &State| Some(state.volume(volume)?.replication.as_ref()?.on(self.me)?.id);
         let Some(replica) = self.log.with_state(own) else {
             return;
         };
@@ -147,25 +165,41 @@ impl Jobs {
         }
     }
 
-    /// Checks the memory of a snapshot before a rollback discards anything. The VM could not resume from damaged memory.
-    pub(super) async fn verify_memory(&self, file: VolumeFile) -> Result<(), CodedError> {
+    /// Checks the memory of a snapshot, and has another replica repair it. A VM cannot resume from damaged memory.
+    pub(crate) async fn verify_memory(&self, file: VolumeFile) -> Result<(), CodedError> {
         let Some(source) = file.digests else {
             return Ok(());
         };
-        let scan = move || {
-            let data = file.open(false)?;
-            Scanner::new(Reading::Cached).find_damage(&data, &file.read_digests(&data))
+        let scan = async || {
+            let file = file.clone();
+            let scan = move || {
+                let data = file.open(false)?;
+                Scanner::new(Reading::Cached).find_damage(&data, &file.read_digests(&data))
+            };
+            run_blocking(scan).await?.map_err(other_error)
         };
-        let Some(damage) = run_blocking(scan).await?.map_err(other_error)? else {
+        let Some(damage) = scan().await? else {
             return Ok(());
         };
         let lost_bytes = if source.is_single { damage.bytes } else { 0 };
         self.report_mismatch(source.volume, damage.first.start, lost_bytes)
             .await;
+        let is_scrubbing = |state: &State| {
+            let found = state.volume(source.volume).and_then(Volume::mirrored);
+            found.is_some_and(|found| {
+                found.scrub.is_requested && found.in_sync().all(|one| state.holds_lease(one.node))
+            })
+        };
+        self.log
+            .learn(REPAIR_TIMEOUT, |state| !is_scrubbing(state))
+            .await;
+        let Some(damage) = scan().await? else {
+            return Ok(());
+        };
         let fix = "roll back only the disks with --no-start, and then start the VM";
-        let fix = match source.is_single || source.is_damaged {
-            true => fix.into(),
-            false => format!("try again when the scrub that has begun has repaired it, or {fix}"),
+        let fix = match self.log.with_state(is_scrubbing) {
+            false => fix.into(),
+            true => format!("try again when the scrub that has begun has repaired it, or {fix}"),
         };
         let text = format!("the memory in the snapshot is damaged within {damage}");
         Err(CodedError::new(ErrorCode::Disk, text).with_fix(fix))

@@ -51,7 +51,7 @@ impl Worker {
             .arg("job-worker")
             .stdin(OwnedFd::from(other))
             .stdout(output);
-        if matches!(order, Order::Present(..)) {
+        if matches!(order, Order::Present { .. }) {
             // It outlives the daemon, and so must not get the signals of its terminal.
             command.process_group(0);
         }

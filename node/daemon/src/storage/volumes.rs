@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::{Path, PathBuf};
+use std::pin::pin;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
@@ -18,6 +19,7 @@ use godwit_rbd::Attachment;
 use godwit_storage::{JobAccess, StateReader, Storage};
 use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
+use tokio::time::timeout;
 
 use crate::consensus::cluster_log::ClusterLog;
 use crate::host::poll::next_poll;
@@ -57,7 +59,7 @@ pub(crate) struct Volumes {
     pub(crate) log: Arc<ClusterLog>,
     pub(crate) storage: Arc<Storage>,
     pub(crate) changes: ChangeRecords,
-    /// They present the disks of backups, and are created later.
+    /// They present the disks of backups and verify memory, and are created later.
     pub(crate) jobs: OnceLock<Weak<Jobs>>,
 }
 
@@ -127,7 +129,8 @@ impl Volumes {
                 migration.is_some(),
             );
             if migration.is_none() {
-                memory = volumes.open_memory(launch, dir, &mut attachments)?;
+                memory =
+                    volumes.open_memory(&runtime, launch, dir, &mut attachments, check_wanted)?;
                 volumes.record_boot(&runtime, launch, check_wanted)?;
             }
             Ok(PreparedDisks {
@@ -190,19 +193,23 @@ impl Volumes {
     /// Opens the memory of a snapshot, if this is the start with which a rollback has ended (BAK-05).
     fn open_memory(
         &self,
+        runtime: &Handle,
         launch: &Launch,
         dir: &Path,
         attachments: &mut Vec<Attachment>,
+        check_wanted: CheckWanted<'_>,
     ) -> Result<Option<File>, CodedError> {
         let found = self.log.with_state(|state| {
             let resumes = |job: &&Job| {
                 job.task.guest() == Some(launch.guest) && matches!(&job.phase, JobPhase::Succeeded(result) if result.resumes == Some(launch.epoch))
             };
-            let snapshot = state.object::<VmSnapshot>(state.objects::<Job>().find(resumes)?.task.snapshot()?)?;
+            let job = state.objects::<Job>().find(resumes)?;
+            let snapshot = state.object::<VmSnapshot>(job.task.snapshot()?)?;
             let volume = state.volume(snapshot.memory?)?;
-            Some((state.pool(state.pool_for_reading(volume, self.me)?)?.clone(), volume.clone()))
+            let pool = state.pool(state.pool_for_reading(volume, self.me)?)?;
+            Some((pool.clone(), volume.clone(), job.node == Some(self.me)))
         });
-        let Some((pool, volume)) = found else {
+        let Some((pool, volume, is_verified)) = found else {
             return Ok(None);
         };
         // The VM's own directory would make the image one of its disks, whose loss ends it.
@@ -216,6 +223,16 @@ impl Volumes {
             .storage
             .volume_file(&pool, &volume, JobAccess::Read, &dir)?;
         attachments.extend(attachment);
+        if !is_verified {
+            let jobs = self.jobs()?;
+            let mut verified = pin!(jobs.verify_memory(file.clone()));
+            loop {
+                match runtime.block_on(async { timeout(POLL_INTERVAL, &mut verified).await }) {
+                    Ok(result) => break result?,
+                    Err(_) => check_wanted()?,
+                }
+            }
+        }
         file.open(false).map(Some).map_err(failed)
     }
 
@@ -296,14 +313,17 @@ impl Volumes {
         dir: &Path,
         must_work: bool,
     ) -> Result<Attachment, CodedError> {
-        let jobs = self.jobs.get().and_then(Weak::upgrade);
-        let jobs = jobs.ok_or_else(|| {
+        self.jobs()?.present(disk, dir, must_work).await
+    }
+
+    fn jobs(&self) -> Result<Arc<Jobs>, CodedError> {
+        let stopping = || {
             CodedError::new(
                 ErrorCode::NodeNotReady,
                 "the daemon is starting or stopping",
             )
-        })?;
-        jobs.present(disk, dir, must_work).await
+        };
+        self.jobs.get().and_then(Weak::upgrade).ok_or_else(stopping)
     }
 
     fn has_replicas(&self, volume: VolumeId) -> bool {

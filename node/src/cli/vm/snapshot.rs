@@ -7,7 +7,7 @@ use godwit_proto::api::{
     CloneGuest, CreateSnapshot, Guest, GuestState, Intent, Page, Rollback, Snapshot,
 };
 use godwit_proto::cluster::project_name;
-use godwit_proto::codes::CodedError;
+use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_system::size::bytes;
 use serde_json::Value;
 
@@ -143,12 +143,14 @@ impl SnapshotCommand {
                 };
                 let call = client.roll_back(&found.id, &request);
                 let began = Instant::now();
-                job::run_then(session, call, *wait, |_| {
+                job::run_then(session, call, *wait, |result| {
                     let line = format!("rolled VM {vm} back to snapshot {snapshot}");
                     // `--timeout` includes the job, and the default does not.
                     let spent = began.elapsed();
                     let limit = wait.limit(LONGEST + spent).saturating_sub(spent);
-                    if let Err(mut error) = await_restart(session, &found.guest.id, limit) {
+                    if let Err(mut error) =
+                        await_restart(session, &found.guest.id, result.resume_epoch, limit)
+                    {
                         error.message = format!("{line}, but {}", error.message);
                         return Err(error);
                     }
@@ -178,8 +180,13 @@ impl SnapshotCommand {
     }
 }
 
-/// Waits until a VM runs after its rollback, unless it is meant to be off.
-fn await_restart(session: &Session, id: &str, limit: Duration) -> Result<(), CodedError> {
+/// Waits until a VM runs after its rollback, unless it is meant to be off. Only the epoch `resumes` has the snapshot's memory.
+fn await_restart(
+    session: &Session,
+    id: &str,
+    resumes: Option<u64>,
+    limit: Duration,
+) -> Result<(), CodedError> {
     // With shared blocks, the usual pause between two checks would be a large part of a rollback.
     let (began, show) = (Instant::now(), session.client.show::<Guest>(id).document());
     while began.elapsed() < limit.min(LOOK_EVERY * 2)
@@ -199,6 +206,17 @@ fn await_restart(session: &Session, id: &str, limit: Duration) -> Result<(), Cod
     match &guest.failure {
         Some(failure) if guest.intent != Intent::Stopped => {
             Err(failed_to_start(&guest, failure.clone().into()))
+        }
+        _ if guest
+            .epoch
+            .zip(resumes)
+            .is_some_and(|(epoch, resumes)| epoch != resumes)
+            && guest.moving.is_none() =>
+        {
+            let text =
+                "it has booted from the snapshot's disks instead of resuming from its memory";
+            Err(CodedError::new(ErrorCode::Other, text)
+                .with_fix("see `godwit events` for the cause"))
         }
         _ => Ok(()),
     }

@@ -50,7 +50,16 @@ fn a_job_fails_once_at_damage_and_then_copies_it_with_a_warning() {
     );
     assert_contains(&cluster.answered(0, "vm clone g copy").stderr, "damage");
     let export = format!("volume export v {}/v.raw", cluster.lab.dir().display());
+    // An image would lose the mark.
+    cluster.fails(0, "image create base --from-vm g", "godwit volume export");
     assert_contains(&cluster.answered(0, &export).stderr, "marked as damaged");
+    cluster.run(
+        0,
+        &format!(
+            "image import {}/v.raw --name base",
+            cluster.lab.dir().display()
+        ),
+    );
     for (vm, damaged_bytes) in [("intact", 0), ("g", 4 << 20), ("copy", 4 << 20)] {
         let volume = cluster.volume(0, &cluster.disk_of(vm));
         let found = volume["replication"]["scrub_damaged_bytes"].as_u64();
@@ -133,4 +142,32 @@ fn a_rollback_to_damaged_memory_fails_before_it_discards_anything() {
     );
     cluster.run(0, "vm rollback g warm --yes --no-start");
     cluster.run(0, "vm start g");
+}
+
+#[test]
+fn a_rollback_has_damaged_memory_repaired_on_the_node_that_resumes_the_vm() {
+    let cluster = Cluster::of(2);
+    cluster.import_volume();
+    cluster.run(0, "volume set v --replicas 2");
+    cluster.until_in_sync("v");
+    cluster.run_with_volume("heartbeat=200");
+    cluster.run(0, "vm snapshot g warm --memory");
+    let snapshots = cluster.run(0, "vm snapshots");
+    let [disk, memory] = [0, 1].map(|index| string(&items(&snapshots)[0]["volumes"][index]["id"]));
+    cluster.until_in_sync(&disk);
+    cluster.until_in_sync(&memory);
+    let name = file_name(&cluster.volume(0, &memory));
+    let files = [0, 1].map(|node| cluster.default_pool(node).join(&name));
+    let intact = fs::read(&files[0]).unwrap();
+    // The job runs on the primary's node. The VM resumes there too, unless that is cordoned.
+    for node in [0, 1] {
+        rot(&files[node]);
+        if node == 1 {
+            cluster.run(0, "node cordon a");
+        }
+        cluster.run(0, "vm rollback g warm --yes");
+        assert_eq!(cluster.runs_on(0, "g"), Some(node));
+        assert!(fs::read(&files[node]).unwrap() == intact);
+        cluster.until_in_sync("v");
+    }
 }

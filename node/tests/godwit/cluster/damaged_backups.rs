@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use godwit_testkit::skipped;
+use godwit_testkit::{observed, skipped, until};
 
 use super::Cluster;
 use super::volume_safety::{WRITES, incompressible};
@@ -113,11 +113,28 @@ fn an_attached_backup_is_read_on_demand_and_its_loss_fails_only_its_reads() {
     cluster.run(0, "backup attach g --to rescue");
     fs::rename(&repository, repository.with_extension("away")).unwrap();
     cluster.migrate(0, "rescue", 0);
+    let until_problems = |expected: &[&str], detail: &str| {
+        until("the problems are as expected", || {
+            let problems = cluster.api(0).problems().wait().unwrap().items;
+            let of_vms = Vec::from_iter(
+                problems
+                    .iter()
+                    .filter(|one| one.affected[0].name == "rescue"),
+            );
+            let kinds = of_vms.iter().map(|one| serde_json::json!(one.kind));
+            let has_detail = of_vms.iter().all(|one| one.message.contains(detail));
+            observed(has_detail && kinds.eq(expected.iter().copied()), &problems)
+        });
+    };
+    cluster.run(0, "vm stop rescue --force");
+    cluster.run(0, "vm start rescue");
+    until_problems(&["vm-backup-unreadable"], "there is no repository");
     for disk in ["backup1", "backup0"] {
         cluster.run(0, "vm stop rescue --force");
         cluster.run(0, &format!("vm disk remove rescue {disk} --delete"));
         cluster.run(0, "vm start rescue");
     }
+    until_problems(&[], "");
     cluster.until("only the original volume is left", |cluster| {
         items(&cluster.run(0, "volume list")).len() == 1
     });

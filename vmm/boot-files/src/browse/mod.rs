@@ -37,8 +37,8 @@ pub struct Request<'a> {
 pub enum Event<'a> {
     /// The file system that has the path. This comes first.
     Source {
-        /// The index of its disk. For a logical volume, that of its first extent.
-        disk: usize,
+        /// The indexes of the disks that it may be on. For a logical volume, those of its group.
+        disks: &'a [usize],
         /// Its place and type.
         description: &'a str,
         /// Its state.
@@ -108,7 +108,7 @@ fn read_from(
     let (found, mounts) = locate::find(all, request)?;
     let tree = found.system.tree()?;
     emit(Event::Source {
-        disk: found.system.location.disk,
+        disks: found.system.disks(),
         description: &found.system.description,
         journal: tree.journal()?,
     })?;

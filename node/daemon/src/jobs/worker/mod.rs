@@ -91,8 +91,21 @@ fn carry_out(daemon: &Arc<Daemon>, order: Order) -> Result<Value, JobError> {
             &outputs,
             skips_damage
         )?),
-        Order::Present(access, backup, file, size_bytes) => {
-            json!(present::run(daemon, access, backup, file, size_bytes)?)
+        Order::Present {
+            access,
+            backup,
+            file,
+            size_bytes,
+            status_path,
+        } => {
+            json!(present::run(
+                daemon,
+                access,
+                backup,
+                file,
+                size_bytes,
+                status_path
+            )?)
         }
         Order::Verify { access, vm, backup } => json!(damage::verify(
             daemon,

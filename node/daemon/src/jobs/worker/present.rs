@@ -6,6 +6,7 @@
 use std::io;
 use std::ops::Range;
 use std::os::fd::AsFd;
+use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, Mutex};
@@ -18,6 +19,7 @@ use fuser::{
 use godwit_backup::{Error, Id, RandomAccess, Reader, Repository};
 
 use super::Daemon;
+use crate::jobs::backup_status::StatusFile;
 use crate::jobs::protocol::{Access, JobError, Report};
 use crate::threads::locked;
 
@@ -28,40 +30,61 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// The VM would take any usual error for an outage of its node's storage, and retry it for minutes (HLT-18).
 const FAILED: Errno = Errno::EOPNOTSUPP;
 
-type Fetched = Option<Vec<u8>>;
+type Fetched = Result<Vec<u8>, Failure>;
+
+#[derive(Clone)]
+enum Failure {
+    /// It may pass.
+    Target(String),
+    /// No copy of the chunk at this offset is intact.
+    Lost(u64),
+}
 
 struct BackupFile {
     size_bytes: u64,
     requests: SyncSender<Range<u64>>,
-    /// The responses, and whether one is overdue.
-    responses: Mutex<(Receiver<Fetched>, bool)>,
+    reads: Mutex<Reads>,
+    status: Arc<StatusFile>,
+}
+
+struct Reads {
+    responses: Receiver<Fetched>,
+    is_overdue: bool,
+    /// What the status file has.
+    reason: String,
+    /// It stays reported while other reads succeed.
+    first_loss: Option<u64>,
 }
 
 pub(super) fn run(
     daemon: &Arc<Daemon>,
-    access: Option<Access>,
+    access: Result<Access, String>,
     backup: Id,
     file: String,
     size_bytes: u64,
+    status_path: PathBuf,
 ) -> Result<(), JobError> {
     let device = io::stdout().as_fd().try_clone_to_owned()?;
+    let status = Arc::new(StatusFile::create(status_path)?);
+    let reason = access.as_ref().err().cloned().unwrap_or_default();
+    status.set(&reason);
     let ((requests, wanted), (fetched, responses)) = (sync_channel(1), sync_channel(1));
     let fetch = move || {
         let mut first = wanted.recv().ok();
         while let Some(range) = first {
-            let opened = access.as_ref().map(|access| open(access, backup));
-            let failure = match opened {
-                Some(Ok(reader)) => serve(&reader, &file, range, &wanted, &fetched)
-                    .err()
-                    .map(|error| error.to_string()),
-                Some(Err(error)) => Some(error.to_string()),
-                None => Some("this node has no key for the target".into()),
-            };
-            let Some(failure) = failure else { return };
-            tracing::warn!(%backup, "cannot read an attached backup: {failure}");
-            let retry_at = Instant::now() + RETRY_INTERVAL;
+            let served = access.as_ref().map_err(String::clone).and_then(|access| {
+                open(access, backup)
+                    .and_then(|reader| serve(&reader, &file, range, &wanted, &fetched))
+                    .map_err(|error| error.to_string())
+            });
+            let Err(reason) = served else { return };
+            let (failure, retry_at) = (Failure::Target(reason), Instant::now() + RETRY_INTERVAL);
             first = loop {
-                match fetched.send(None).ok().and_then(|()| wanted.recv().ok()) {
+                match fetched
+                    .send(Err(failure.clone()))
+                    .ok()
+                    .and_then(|()| wanted.recv().ok())
+                {
                     Some(_) if Instant::now() < retry_at => {}
                     next => break next,
                 }
@@ -76,12 +99,17 @@ pub(super) fn run(
     let file = BackupFile {
         size_bytes,
         requests,
-        responses: Mutex::new((responses, false)),
+        reads: Mutex::new(Reads {
+            responses,
+            is_overdue: false,
+            reason,
+            first_loss: None,
+        }),
+        status: status.clone(),
     };
-    Ok(
-        Session::from_fd(file, device, SessionACL::All, Config::default())
-            .and_then(Session::run)?,
-    )
+    Session::from_fd(file, device, SessionACL::All, Config::default()).and_then(Session::run)?;
+    status.remove();
+    Ok(())
 }
 
 fn open(access: &Access, backup: Id) -> Result<Reader, Error> {
@@ -110,8 +138,13 @@ fn serve(
                 Err(error) => return Err(error),
             }
         }
-        let is_complete = data.len() as u64 == range.end - range.start;
-        if fetched.send(is_complete.then_some(data)).is_err() {
+        let end = range.start + data.len() as u64;
+        let response = if end == range.end {
+            Ok(data)
+        } else {
+            Err(Failure::Lost(end))
+        };
+        if fetched.send(response).is_err() {
             break;
         }
     }
@@ -119,15 +152,27 @@ fn serve(
 }
 
 impl BackupFile {
-    fn fetch(&self, range: Range<u64>) -> Fetched {
-        let (responses, is_overdue) = &mut *locked(&self.responses);
-        if *is_overdue {
-            responses.try_recv().ok()?;
+    fn fetch(&self, range: Range<u64>) -> Option<Vec<u8>> {
+        let reads = &mut *locked(&self.reads);
+        let is_idle = !reads.is_overdue || reads.responses.try_recv().is_ok();
+        let response = (is_idle && self.requests.send(range).is_ok())
+            .then(|| reads.responses.recv_timeout(READ_TIMEOUT).ok())
+            .flatten();
+        reads.is_overdue = response.is_none();
+        if let Some(Err(Failure::Lost(offset))) = response {
+            reads.first_loss.get_or_insert(offset);
         }
-        self.requests.send(range).ok()?;
-        let response = responses.recv_timeout(READ_TIMEOUT);
-        *is_overdue = response.is_err();
-        response.ok()?
+        let reason = match (&response, reads.first_loss) {
+            (None, _) => "the target does not respond".into(),
+            (Some(Err(Failure::Target(reason))), _) => reason.clone(),
+            (_, Some(offset)) => format!("the backup is damaged at offset {offset}"),
+            (_, None) => String::new(),
+        };
+        if reason != reads.reason {
+            self.status.set(&reason);
+            reads.reason = reason;
+        }
+        response?.ok()
     }
 }
 

@@ -14,7 +14,7 @@ use super::lost::Lost;
 use super::output::NewVolume;
 use super::{Daemon, damage, provenance, restore_space};
 use crate::jobs::printable;
-use crate::jobs::protocol::{JobError, Outcome, Output, Question};
+use crate::jobs::protocol::{JobError, Outcome, Output, Question, coded};
 
 /// The file of a backup that has the VM's configuration.
 pub(super) const DEFINITION: &str = "vm.json";
@@ -85,7 +85,30 @@ pub(super) fn forget(repository: &Repository, backup: Id) -> Result<(), JobError
 
 pub(super) fn describe(repository: &Repository, backup: Id) -> Result<VmDefinition, JobError> {
     check_exists(repository, backup)?;
-    let json = Reader::open(repository, backup)?.read_file(DEFINITION)?;
+    let lost = |part: &str, fix: &str, error| match error {
+        godwit_backup::Error::Lost(_) => {
+            let text = format!(
+                "the {part} of backup {} is missing or damaged",
+                backup.short()
+            );
+            let fix = format!(
+                "check that the target's files are all there and readable; otherwise {fix}"
+            );
+            CodedError::new(coded(&error).code(), text)
+                .with_fix(fix)
+                .into()
+        }
+        error => JobError::from(error),
+    };
+    let reader = Reader::open(repository, backup)
+        .map_err(|error| lost("list of chunks", "use another backup", error))?;
+    let json = reader.read_file(DEFINITION).map_err(|error| {
+        lost(
+            "VM definition",
+            "use another backup, or get its disks with `restic dump`",
+            error,
+        )
+    })?;
     let mut definition: VmDefinition = serde_json::from_slice(&json).map_err(|error| {
         let backup = backup.short();
         let text = format!("cannot read {DEFINITION} of backup {backup}: {error}");

@@ -18,17 +18,23 @@ pub(super) struct DiskFaults {
     retrying: Option<String>,
     /// With the age of the last error, in milliseconds.
     failed: Option<(u64, String)>,
+    /// With the reason.
+    unreadable_backup: Option<String>,
 }
 
 impl DiskFaults {
-    pub(super) fn of(devices: &[DeviceStats]) -> Self {
+    /// `backups` has the disks of backups, each with the reason why it cannot be read. Their errors say nothing about the host.
+    pub(super) fn of(devices: &[DeviceStats], backups: &[(String, Option<String>)]) -> Self {
+        let disks = || {
+            devices
+                .iter()
+                .filter(|disk| backups.iter().all(|(id, _)| *id != disk.id))
+        };
         let find = |name, is_fault: fn(u64) -> bool| {
-            let found = devices.iter().find(|disk| is_fault(disk.counter(name)));
+            let found = disks().find(|disk| is_fault(disk.counter(name)));
             found.map(|disk| disk.id.clone())
         };
-        let ages = devices
-            .iter()
-            .map(|disk| (disk.counter(DeviceStats::ERROR_AGE_MS), &disk.id));
+        let ages = disks().map(|disk| (disk.counter(DeviceStats::ERROR_AGE_MS), &disk.id));
         Self {
             stalled: find(DeviceStats::STALL_MS, |ms| ms >= STALL_MS),
             retrying: find(DeviceStats::RETRY_AGE_MS, |ms| (1..RETRY_MS).contains(&ms)),
@@ -36,6 +42,9 @@ impl DiskFaults {
                 .filter(|(age, _)| *age > 0)
                 .min()
                 .map(|(age, id)| (age, id.clone())),
+            unreadable_backup: backups
+                .iter()
+                .find_map(|(id, reason)| Some(format!("disk {id}: {}", reason.as_ref()?))),
         }
     }
 
@@ -52,6 +61,7 @@ impl DiskFaults {
             ),
             (Fault::DiskRetries(vm), self.retrying.clone()),
             (Fault::DiskErrors(vm), failed.map(|(_, id)| id)),
+            (Fault::BackupUnreadable(vm), self.unreadable_backup.clone()),
         ];
         all.into_iter()
             .filter_map(|(fault, disk)| Some((fault, disk?)))
@@ -85,10 +95,13 @@ mod tests {
                 name: name.into(),
                 value,
             }];
-            let faults = DiskFaults::of(&[DeviceStats {
-                id: "disk0".into(),
-                counters,
-            }])
+            let faults = DiskFaults::of(
+                &[DeviceStats {
+                    id: "disk0".into(),
+                    counters,
+                }],
+                &[],
+            )
             .faults(vm, has_known_errors);
             assert_eq!(
                 faults,

@@ -17,6 +17,7 @@ use super::controls::Counters;
 use super::stage::stage;
 use super::supervisor::GuestSupervisor;
 use super::usage::{Traffic, Usage, processor_time};
+use crate::jobs::backup_status;
 
 impl GuestSupervisor {
     /// Starts a keeper process for the memory that a guest leaves here, if the guest was moved by `migration` and that
@@ -97,13 +98,17 @@ impl GuestSupervisor {
             .unwrap_or_default();
         let is_output_blocked = self.watch_output(status.standby.as_ref(), &total_traffic);
         let runs = stats.as_ref().map(|stats| stats.state);
+        let devices = stats.as_ref().map_or(&[][..], |stats| &stats.devices);
+        let backups = backup_status::read(&self.dir, |id| {
+            devices.is_empty() || devices.iter().any(|disk| disk.id == id)
+        });
         let pid = self.shared.known().pid;
         // The process has just answered, so the pid still belongs to it.
         let processor_time = pid.and_then(processor_time).unwrap_or_default();
         self.shared.update(|known| {
             known.progress = progress;
             let mandate = status.mandate.as_ref();
-            let is_stalled = known.stall.update(requested, stats.as_ref(), mandate);
+            let is_stalled = known.stall.update(requested, stats.as_ref(), mandate, &backups);
             if let (Some(error), Some(process)) = (&known.stall.failure, &known.process) {
                 tracing::error!(%error, dir = %self.dir.display(), "killing a VM whose memory is lost");
                 let _ = pidfd_send_signal(process, Signal::KILL);

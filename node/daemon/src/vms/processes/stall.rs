@@ -80,11 +80,12 @@ impl StallWatch {
         now: Instant,
         stats: Option<&GuestStats>,
         mandate: Option<&Mandate>,
+        backups: &[(String, Option<String>)],
     ) -> bool {
         self.read_at = Some(now);
         let running = stats.filter(|stats| stats.state == GuestState::Running);
         let devices = running.map_or(&[][..], |stats| &stats.devices);
-        self.disks = DiskFaults::of(devices);
+        self.disks = DiskFaults::of(devices, backups);
         let missing = devices.iter().map(|device| {
             let all = device.counter(DeviceStats::PAGES);
             all.saturating_sub(device.counter(DeviceStats::PRESENT_PAGES))

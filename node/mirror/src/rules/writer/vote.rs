@@ -56,6 +56,23 @@ impl Reading {
         });
         digest == self.digest && !self.chunks.iter().any(Bytes::is_empty)
     }
+
+    /// The intact region, from readings of it with the same digest that are damaged in different blocks.
+    fn combine<'a, M: Medium>(
+        readings: impl Iterator<Item = &'a Self>,
+        region: &Range<u64>,
+    ) -> Option<Self> {
+        let complete =
+            Vec::from_iter(readings.filter(|one| !one.chunks.iter().any(Bytes::is_empty)));
+        let digest = complete.get(1)?.digest;
+        let versions = Vec::from_iter(complete.iter().map(|one| one.chunks.concat()));
+        let data = godwit_digests::combine(M::BLOCK_BYTES, region.start, digest, &versions)?;
+        let chunks = data
+            .chunks(M::CHUNK_BYTES as usize)
+            .map(Bytes::copy_from_slice)
+            .collect();
+        Some(Self { digest, chunks })
+    }
 }
 
 fn chunks<M: Medium>(range: &Range<u64>) -> impl Iterator<Item = Range<u64>> {
@@ -202,9 +219,19 @@ impl<M: Medium> Writer<M> {
                 .replica(self.me.replica)
                 .map(|own| (own, &vote.primary)),
         );
-        let intact = readings.iter().find(|(_, reading)| {
-            vote.has_digest() && !self.view.has_dispute() && reading.is_intact::<M>(&vote.range)
-        });
+        let has_proof = vote.has_digest() && !self.view.has_dispute();
+        let all = readings
+            .iter()
+            .map(|(_, reading)| *reading)
+            .filter(|_| has_proof);
+        let whole = all
+            .clone()
+            .find(|reading| reading.is_intact::<M>(&vote.range));
+        let combined = whole
+            .is_none()
+            .then(|| Reading::combine::<M>(all, &vote.range))
+            .flatten();
+        let intact = whole.or(combined.as_ref());
         let is_proven = intact.is_some();
         let (mut repairs, mut conflict_bytes, mut is_primary_damaged) = (Vec::new(), 0, false);
         for (index, written) in vote.written.chunks(M::BLOCK_BYTES as usize).enumerate() {
@@ -224,7 +251,7 @@ impl<M: Medium> Writer<M> {
             // The scrub counts the rest of the region when it gets there.
             let suspect_bytes =
                 bytes * u64::from(overlap(&vote.suspect, &(offset..offset + bytes)));
-            let proven = intact.and_then(|(_, reading)| reading.block::<M>(start));
+            let proven = intact.and_then(|reading| reading.block::<M>(start));
             let Some(right) = proven.or_else(|| majority(versions.flatten())) else {
                 conflict_bytes += suspect_bytes;
                 continue;

@@ -108,7 +108,7 @@ fn send(search: &FileSearch, event: Event<'_>) -> io::Result<()> {
     let warn = |text: &str| record(FileRecord::Warning(text.into()));
     match event {
         Event::Source {
-            disk,
+            disks,
             description,
             journal,
         } => {
@@ -121,7 +121,10 @@ fn send(search: &FileSearch, event: Event<'_>) -> io::Result<()> {
                     "the file system was mounted; its journal is replayed, but unsynced writes are missing",
                 )?;
             }
-            if search.disks[disk].damage.is_some() {
+            if disks
+                .iter()
+                .any(|disk| search.disks[*disk].damage.is_some())
+            {
                 warn("the volume was damaged when it was backed up, so files may be wrong")?;
             }
             Ok(())

@@ -81,6 +81,10 @@ pub(super) fn records() -> Vec<Sample> {
     vec![
         record("health-report", HealthCommand::Report(NODE, faults)),
         record("health-report-disks", HealthCommand::Report(NODE, of_disks)),
+        record(
+            "health-report-backup",
+            HealthCommand::Report(NODE, vec![(Fault::BackupUnreadable(vm), "backup0".into())]),
+        ),
         record("health-pause", HealthCommand::PauseHa(60)),
         record("health-resume", HealthCommand::ResumeHa { force: true }),
         record("health-silent", leader(LeaderReport::Silent(NODE, true))),
