@@ -145,7 +145,13 @@ impl<'a> Subject<'a> {
                     self.prepared = volume.file_name().into();
                 }
             }
-            Stored::Backup => self.prepared = self.back_up().map_err(NoCopy::unexpected)?,
+            Stored::Backup => {
+                // A reader would find intact copies of the damaged chunks in them.
+                self.data_packs()
+                    .try_for_each(|(path, _)| fs::remove_file(path))
+                    .map_err(file_error)?;
+                self.prepared = self.back_up().map_err(NoCopy::unexpected)?;
+            }
         }
         self.require_no_alarm()
     }
@@ -197,20 +203,22 @@ impl<'a> Subject<'a> {
             .map_err(file_error)
     }
 
-    /// Only the packs with the disk's data are larger than a block. Each backup after a finding has stored that again.
+    /// The packs with the disk's data, and their sizes. The others are smaller than a block.
+    fn data_packs(&self) -> impl Iterator<Item = (PathBuf, u64)> {
+        let directories = files_in(&self.repository.join("data")).into_iter();
+        let packs = directories.flat_map(|dir| files_in(&dir));
+        let sized = packs.filter_map(|path| path.metadata().ok().map(|found| (path, found.len())));
+        sized.filter(|(_, size)| *size > BLOCK_BYTES as u64)
+    }
+
     fn damage_packs(&self, offsets: &[u64]) -> io::Result<()> {
-        let directories = files_in(&self.repository.join("data"));
-        for path in directories.iter().flat_map(|dir| files_in(dir)) {
-            let size = path.metadata()?.len();
-            if size > BLOCK_BYTES as u64 {
-                // Its end has its header, which no restore reads.
-                invert_bits(
-                    &path,
-                    &Vec::from_iter(offsets.iter().map(|offset| offset % (size / 2))),
-                )?;
-            }
-        }
-        Ok(())
+        // The end of a pack has its header, which no restore reads.
+        self.data_packs().try_for_each(|(path, size)| {
+            invert_bits(
+                &path,
+                &Vec::from_iter(offsets.iter().map(|offset| offset % (size / 2))),
+            )
+        })
     }
 
     pub(super) fn copy(&mut self, stored: Stored, operation: Operation) -> Result<Copy, Failure> {
