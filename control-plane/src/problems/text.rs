@@ -118,7 +118,7 @@ const fn wording(kind: Kind) -> (Severity, &'static str, &'static str, &'static 
             Warning,
             "Pool % is nearly full",
             "% pools are nearly full",
-            "Free or add space: VMs pause when their pool is full.",
+            "Free or add space, or inodes if `df -i` shows none: VMs pause when their pool is full.",
         ),
         Kind::PoolFailed => (
             Warning,
@@ -250,7 +250,7 @@ const fn wording(kind: Kind) -> (Severity, &'static str, &'static str, &'static 
             Warning,
             "VM % cannot read an attached backup",
             "% VMs cannot read an attached backup",
-            "Check the backup and its target. If the reads keep failing, remove the disk with `godwit vm disk remove`, and attach it again.",
+            "Check the target with `godwit backup verify`. If the reads keep failing, remove the disk with `godwit vm disk remove`, and attach an intact backup.",
         ),
         Kind::IdentityExpiring => (
             Warning,

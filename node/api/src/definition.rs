@@ -302,6 +302,7 @@ fn disk_definition(state: &State, disk: &VolumeAttachment) -> DiskDefinition {
         generation: _,
         unconfirmed: _,
         copy_bytes: _,
+        has_mismatch: _,
         rewind: _,
     }) = replication.as_deref()
     {

@@ -52,7 +52,7 @@ pub(crate) fn check(own: &str, nodes: &[Node]) -> Vec<Finding> {
             ),
             ConditionKind::VmBackupUnreadable => (
                 ErrorCode::Disk,
-                "check the backup and its target; if the reads keep failing, remove the disk, and attach it again",
+                "check the backup and its target; if the reads keep failing, remove the disk, and attach an intact backup",
             ),
             // The checks of the members report these, for all nodes.
             ConditionKind::ClockSkew | ConditionKind::Silent => return None,

@@ -28,13 +28,15 @@ const FAT: u64 = 0x4d44;
 const LARGEST_ON_FAT: u64 = u32::MAX as u64;
 const EXT: u64 = 0xef53;
 const BLOCKS_ON_EXT: u64 = u32::MAX as u64;
+const TMPFS: u64 = 0x0102_1994;
+const MIN_FREE_INODES: u64 = 8;
 
 /// The size of a file system, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Capacity {
     /// Used and free bytes.
     pub(crate) total: u64,
-    /// Free bytes.
+    /// Free bytes. None count as free without free inodes.
     pub(crate) free: u64,
     /// The maximum file size, if it is known.
     pub(crate) largest_file: Option<u64>,
@@ -214,8 +216,21 @@ impl Directory {
         let kind = fstatfs(&self.file)?.f_type;
         Ok(Capacity {
             total: sizes.f_blocks.saturating_mul(sizes.f_frsize),
-            free: sizes.f_bavail.saturating_mul(sizes.f_frsize),
+            free: match self.lacks_inodes() {
+                true => 0,
+                false => sizes.f_bavail.saturating_mul(sizes.f_frsize),
+            },
             largest_file: largest_file(kind as u64, sizes.f_bsize),
+        })
+    }
+
+    /// Whether too few inodes are left for the files of another volume. Some file systems have no limit, or one that follows the
+    /// free space.
+    pub(crate) fn lacks_inodes(&self) -> bool {
+        fstatfs(&self.file).is_ok_and(|found| {
+            [EXT, TMPFS].contains(&(found.f_type as u64))
+                && found.f_files > 0
+                && found.f_ffree < MIN_FREE_INODES
         })
     }
 

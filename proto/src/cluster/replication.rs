@@ -66,6 +66,10 @@ pub struct Replication {
     #[rkyv(with = Required<{ field::name("repl.copy-bytes") }, 5>)]
     #[serde(skip)]
     pub copy_bytes: u64,
+    /// Whether a replica has failed a digest, and no scrub with another replica has finished since (DIG-04).
+    #[rkyv(with = Required<{ field::name("repl.mismatch") }, 5>)]
+    #[serde(skip)]
+    pub has_mismatch: bool,
 }
 
 /// Tells the primary's server to give its undo log to a standby that takes over (REP-31).
@@ -457,6 +461,7 @@ impl Replication {
             damage: None,
             rewind: None,
             copy_bytes: 0,
+            has_mismatch: false,
         }
     }
 

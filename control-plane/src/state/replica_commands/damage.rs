@@ -51,6 +51,7 @@ impl Edit<'_> {
         if lost_bytes > 0 {
             self.add_damage("a read", offset, lost_bytes);
         } else {
+            self.replication.has_mismatch = true;
             let next = match is_scrubbed {
                 true => "a scrub checks the volume",
                 false => "check its disk, and scrub the volume",

@@ -65,7 +65,7 @@ impl Edit<'_> {
                 self.replication.copy_bytes = 0;
                 // It may have the data that no reachable replica had. If no scrub is possible now, the next one finds out.
                 if !is_new
-                    && self.replication.damage.is_some()
+                    && (self.replication.damage.is_some() || self.replication.has_mismatch)
                     && self.state.has_level_5()
                     && !self.replication.scrub.is_requested
                 {
@@ -195,6 +195,8 @@ impl Edit<'_> {
     }
 
     fn record_scrub(&mut self, repaired_bytes: u64, conflict_bytes: u64) {
+        let could_repair = self.replication.in_sync().count() > 1 || self.replication.is_single();
+        self.replication.has_mismatch &= !(self.replication.scrub.uses_digests && could_repair);
         self.replication.scrub = Scrub {
             is_requested: false,
             count: self.replication.scrub.count + 1,

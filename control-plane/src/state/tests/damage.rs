@@ -113,20 +113,18 @@ fn damage_that_a_first_copy_finds_fails_only_the_first_migration() {
 
 #[test]
 fn a_damaged_volume_is_scrubbed_when_its_other_replica_returns() {
-    let mut cluster = Cluster::running(3);
-    cluster.drop_replica(1, 2).unwrap();
-    let (replica, offset, lost_bytes) = (1, 512, 4096);
-    cluster
-        .change(
-            1,
-            ReplicaChange::Mismatch {
-                replica,
-                offset,
-                lost_bytes,
-            },
-        )
-        .unwrap();
-    assert!(!cluster.of(1).scrub.is_requested);
-    cluster.admit(1, 2).unwrap();
-    assert!(cluster.of(1).scrub.is_requested);
+    // A job may have got the data from the stale replica, so that nothing is lost.
+    for lost_bytes in [4096, 0] {
+        let mut cluster = Cluster::running(3);
+        cluster.drop_replica(1, 2).unwrap();
+        let found = ReplicaChange::Mismatch {
+            replica: 1,
+            offset: 512,
+            lost_bytes,
+        };
+        cluster.change(1, found).unwrap();
+        assert!(!cluster.of(1).scrub.is_requested);
+        cluster.admit(1, 2).unwrap();
+        assert!(cluster.of(1).scrub.is_requested, "{lost_bytes}");
+    }
 }

@@ -24,7 +24,8 @@ use crate::threads::run_blocking;
 
 /// How long a node may take for a region.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long a rollback waits for the scrub of its memory.
+/// A rollback waits for the scrub of its memory as long as that takes at this many bytes per second, up to the timeout.
+const REPAIR_RATE: u64 = 32 << 20;
 const REPAIR_TIMEOUT: Duration = Duration::from_mins(10);
 
 impl Jobs {
@@ -184,23 +185,47 @@ impl Jobs {
         let lost_bytes = if source.is_single { damage.bytes } else { 0 };
         self.report_mismatch(source.volume, damage.first.start, lost_bytes)
             .await;
+        let (volume, rate) = self.log.with_state(|state| {
+            (
+                state.volume(source.volume).cloned(),
+                state.settings().replication.resync_rate,
+            )
+        });
+        let volume = volume.ok_or_else(vanished)?;
+        let others = volume.replication.iter().flat_map(|found| &found.replicas);
+        let others = Vec::from_iter(others.map(|one| one.node).filter(|node| *node != self.me));
+        let is_absent = |state: &State| others.iter().any(|node| !state.holds_lease(*node));
         let is_scrubbing = |state: &State| {
-            let found = state.volume(source.volume).and_then(Volume::mirrored);
-            found.is_some_and(|found| {
-                found.scrub.is_requested && found.in_sync().all(|one| state.holds_lease(one.node))
-            })
+            let found = state.volume(volume.id).and_then(Volume::mirrored);
+            found.is_some_and(|found| found.scrub.is_requested)
         };
+        let rate = if rate == 0 {
+            REPAIR_RATE
+        } else {
+            rate.min(REPAIR_RATE)
+        };
+        let limit = FETCH_TIMEOUT + Duration::from_secs(volume.size_bytes / rate);
         self.log
-            .learn(REPAIR_TIMEOUT, |state| !is_scrubbing(state))
+            .learn(limit.min(REPAIR_TIMEOUT), |state| {
+                !is_scrubbing(state) || is_absent(state)
+            })
             .await;
         let Some(damage) = scan().await? else {
             return Ok(());
         };
-        let fix = "roll back only the disks with --no-start, and then start the VM";
-        let fix = match self.log.with_state(is_scrubbing) {
-            false => fix.into(),
-            true => format!("try again when the scrub that has begun has repaired it, or {fix}"),
-        };
+        let fix = self.log.with_state(|state| {
+            let fix = "roll back only the disks with --no-start, and then start the VM";
+            let found = state.volume(volume.id).and_then(Volume::mirrored);
+            let names = others.iter().filter_map(|node| Some(&*state.node(*node)?.meta.name));
+            match found.is_some_and(|found| found.has_mismatch) && !others.is_empty() {
+                true => format!(
+                    "node {} may have it intact; check that node, and try again when `godwit volume scrub {}` has succeeded; or {fix}",
+                    Vec::from_iter(names).join(" or "),
+                    volume.meta.name
+                ),
+                false => fix.into(),
+            }
+        });
         let text = format!("the memory in the snapshot is damaged within {damage}");
         Err(CodedError::new(ErrorCode::Disk, text).with_fix(fix))
     }

@@ -216,7 +216,7 @@ fn await_restart(
             let text =
                 "it has booted from the snapshot's disks instead of resuming from its memory";
             Err(CodedError::new(ErrorCode::Other, text)
-                .with_fix("see `godwit events` for the cause"))
+                .with_fix("see `godwit event list` for the cause"))
         }
         _ => Ok(()),
     }

@@ -57,7 +57,7 @@ impl Storage {
         let failed = |error: io::Error| {
             let text = format!("cannot create a volume in pool {}: {error}", pool.meta.name);
             CodedError::new(ErrorCode::Disk, text)
-                .with_fix("check that the pool is writable and has free space")
+                .with_fix("check that the pool is writable, and has free space and inodes")
         };
         let directory = self.open_pool(pool).ok_or_else(|| {
             let text = format!("pool {} is not accessible from this node", pool.meta.name);

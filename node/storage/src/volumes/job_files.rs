@@ -163,6 +163,12 @@ impl Storage {
             _ => {
                 let directory = self.require_pool(pool)?;
                 if let JobAccess::Create(_) = access {
+                    // A rollback could otherwise create the data, and then not the metadata that its VM needs to start.
+                    if directory.lacks_inodes() {
+                        let text = format!("pool {} has no free inodes", pool.meta.name);
+                        return Err(CodedError::new(ErrorCode::Disk, text)
+                            .with_fix("delete files on its file system; see `df -i`"));
+                    }
                     let _released = EmergencySpace::release_if_full(directory.path());
                     directory
                         .open_or_create(&name)

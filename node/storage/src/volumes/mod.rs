@@ -207,5 +207,5 @@ fn unusable(volume: &Volume, pool: &Directory, error: &io::Error) -> CodedError 
     let (name, path) = (&volume.meta.name, pool.path().display());
     let text = format!("cannot access the files of volume {name} in {path}: {error}");
     CodedError::new(ErrorCode::Disk, text)
-        .with_fix("check that the pool's directory is writable and has free space")
+        .with_fix("check that the pool's directory is writable, and has free space and inodes")
 }

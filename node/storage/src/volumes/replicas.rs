@@ -360,7 +360,7 @@ fn set_aside(pool: &Directory, volume: VolumeId, replica: ReplicaId) -> io::Resu
 
 fn inaccessible(pool: &Directory, volume: &Volume, error: &io::Error) -> ReplicaProblem {
     let reason = format!(
-        "cannot access {}/{}: {error}; check the pool's disk and free space",
+        "cannot access {}/{}: {error}; check the pool's disk, and its free space and inodes",
         pool.path().display(),
         volume.id
     );

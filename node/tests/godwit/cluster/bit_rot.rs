@@ -5,7 +5,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
-use godwit_proto::api::RetainedCopy;
+use godwit_proto::api::{Job, RetainedCopy};
 use serde_json::Value;
 
 use super::Cluster;
@@ -151,23 +151,37 @@ fn a_rollback_has_damaged_memory_repaired_on_the_node_that_resumes_the_vm() {
     cluster.run(0, "volume set v --replicas 2");
     cluster.until_in_sync("v");
     cluster.run_with_volume("heartbeat=200");
-    cluster.run(0, "vm snapshot g warm --memory");
-    let snapshots = cluster.run(0, "vm snapshots");
-    let [disk, memory] = [0, 1].map(|index| string(&items(&snapshots)[0]["volumes"][index]["id"]));
-    cluster.until_in_sync(&disk);
-    cluster.until_in_sync(&memory);
-    let name = file_name(&cluster.volume(0, &memory));
-    let files = [0, 1].map(|node| cluster.default_pool(node).join(&name));
-    let intact = fs::read(&files[0]).unwrap();
-    // The job runs on the primary's node. The VM resumes there too, unless that is cordoned.
-    for node in [0, 1] {
-        rot(&files[node]);
-        if node == 1 {
-            cluster.run(0, "node cordon a");
-        }
-        cluster.run(0, "vm rollback g warm --yes");
-        assert_eq!(cluster.runs_on(0, "g"), Some(node));
-        assert!(fs::read(&files[node]).unwrap() == intact);
-        cluster.until_in_sync("v");
-    }
+    // A region has no digest for a moment after its repair, so each node gets its own snapshot.
+    let [on_a, on_b] = [("first", 0), ("second", 1)].map(|(name, node)| {
+        cluster.run(0, &format!("vm snapshot g {name} --memory"));
+        cluster.until_in_sync(&format!("g.{name}.disk0"));
+        let memory = format!("g.{name}..memory");
+        cluster.until_in_sync(&memory);
+        cluster.until_covered(&memory);
+        cluster
+            .default_pool(node)
+            .join(file_name(&cluster.volume(0, &memory)))
+    });
+    let intact = [&on_a, &on_b].map(|path| fs::read(path).unwrap());
+    rot(&on_a);
+    cluster.run(0, "vm rollback g first --yes");
+    assert!(fs::read(&on_a).unwrap() == intact[0]);
+    cluster.until_in_sync("v");
+
+    // The job runs on a, which is cordoned while the new disk is copied to b.
+    rot(&on_b);
+    cluster.run(0, "cluster settings --resync-rate 64K");
+    let id = string(&cluster.run(0, "vm rollback g second --yes --no-wait")["id"]);
+    cluster.until("the job runs on a", |cluster| {
+        cluster.show::<Job>(0, &id)["node"]["name"] == "a"
+    });
+    cluster.run(0, "node cordon a");
+    cluster.run(0, "cluster settings --resync-rate 0");
+    cluster.run(0, &format!("job wait {id}"));
+    cluster.until_running_on(0, "g", |node| node == 1);
+    assert_eq!(
+        cluster.show::<Job>(0, &id)["result"]["resume_epoch"],
+        cluster.epoch("g")
+    );
+    assert!(fs::read(&on_b).unwrap() == intact[1]);
 }

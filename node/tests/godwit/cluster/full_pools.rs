@@ -183,3 +183,43 @@ fn a_vm_on_a_full_pool_pauses_and_loses_no_write() {
     cluster.until_writes_beyond(1, written + 50);
     cluster.until_running(0, "db");
 }
+
+#[test]
+fn a_pool_without_inodes_counts_as_full_and_a_rollback_leaves_its_vm_running() {
+    if !in_own_namespaces() {
+        return;
+    }
+    let cluster = Cluster::of(1);
+    let pool = SmallPool::mount(&cluster, 0, 256);
+    cluster.import_volume();
+    cluster.run_with_volume("heartbeat=200");
+    cluster.run(0, "vm snapshot g s");
+    let (epoch, path) = (cluster.epoch("g"), pool.0.display());
+    // That is enough for the data of a new disk, but not for its metadata.
+    let inodes = rustix::fs::statvfs(&pool.0).unwrap();
+    shell(&format!(
+        "mount -o remount,nr_inodes={} {path}",
+        inodes.f_files - inodes.f_ffree + 2
+    ));
+    cluster.fails(
+        0,
+        "vm rollback g s --yes",
+        "pool default has no free inodes",
+    );
+    assert_eq!(
+        (cluster.runs_on(0, "g"), cluster.epoch("g")),
+        (Some(0), epoch)
+    );
+    cluster.until("the pool is reported", |cluster| {
+        cluster.run(0, "cluster status")["problems"]
+            .to_string()
+            .contains("df -i")
+    });
+    shell(&format!("mount -o remount,nr_inodes=1000 {path}"));
+    cluster.until("the pool is no longer reported", |cluster| {
+        !cluster.run(0, "cluster status")["problems"]
+            .to_string()
+            .contains("df -i")
+    });
+    cluster.run(0, "vm rollback g s --yes");
+}

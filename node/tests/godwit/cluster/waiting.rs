@@ -63,7 +63,7 @@ impl Cluster {
     }
 
     #[track_caller]
-    fn show<T: Resource>(&self, via: usize, name: &str) -> Value {
+    pub(super) fn show<T: Resource>(&self, via: usize, name: &str) -> Value {
         let show = self.api(via).with_retries(PATIENCE).show::<T>(name);
         let object = show.raw().wait().unwrap();
         LAST_SEEN.set(object.to_string());

@@ -52,7 +52,7 @@ struct Reads {
     is_overdue: bool,
     /// What the status file has.
     reason: String,
-    /// It stays reported while other reads succeed.
+    /// It stays reported until a read of that place succeeds.
     first_loss: Option<u64>,
 }
 
@@ -155,17 +155,21 @@ impl BackupFile {
     fn fetch(&self, range: Range<u64>) -> Option<Vec<u8>> {
         let reads = &mut *locked(&self.reads);
         let is_idle = !reads.is_overdue || reads.responses.try_recv().is_ok();
-        let response = (is_idle && self.requests.send(range).is_ok())
+        let response = (is_idle && self.requests.send(range.clone()).is_ok())
             .then(|| reads.responses.recv_timeout(READ_TIMEOUT).ok())
             .flatten();
         reads.is_overdue = response.is_none();
-        if let Some(Err(Failure::Lost(offset))) = response {
-            reads.first_loss.get_or_insert(offset);
+        match response {
+            Some(Err(Failure::Lost(offset))) => _ = reads.first_loss.get_or_insert(offset),
+            Some(Ok(_)) => _ = reads.first_loss.take_if(|offset| range.contains(offset)),
+            _ => {}
         }
         let reason = match (&response, reads.first_loss) {
             (None, _) => "the target does not respond".into(),
             (Some(Err(Failure::Target(reason))), _) => reason.clone(),
-            (_, Some(offset)) => format!("the backup is damaged at offset {offset}"),
+            (_, Some(offset)) => {
+                format!("the data at offset {offset} was missing or damaged at its last read")
+            }
             (_, None) => String::new(),
         };
         if reason != reads.reason {

@@ -222,7 +222,7 @@ impl Verifier {
         let text = format!(
             "volume {name} is damaged within {damage}, and no reachable replica has an intact copy"
         );
-        let fix = "check the disk, and restore that data from a backup; the volume is now marked as damaged, so another attempt copies it as it is";
+        let fix = "check the disk, and restore that data from a backup; the volume is now marked as damaged, so another attempt copies it as it is, except into an image";
         Err(io::Error::other(
             CodedError::new(ErrorCode::Disk, text).with_fix(fix),
         ))

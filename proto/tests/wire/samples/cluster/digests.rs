@@ -68,6 +68,13 @@ pub(super) fn records() -> Vec<Sample> {
         copy_bytes: 1 << 30,
         ..Replication::new(NODE, POOL, 2, NOW)
     };
+    let mismatched = Volume {
+        replication: Some(Box::new(Replication {
+            has_mismatch: true,
+            ..Replication::new(NODE, POOL, 2, NOW)
+        })),
+        ..added::volume()
+    };
     let yielded = Volume {
         replication: Some(Box::new(replication)),
         ..added::volume()
@@ -92,6 +99,7 @@ pub(super) fn records() -> Vec<Sample> {
             ResourceCommand::CreateBackupVolume(Box::new(new)),
         ),
         record("volume-with-yielded-copy", yielded),
+        record("volume-with-mismatch", mismatched),
         record(
             "settings-with-digest-delay",
             Settings::default().with(&settings),
