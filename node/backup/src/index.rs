@@ -1,7 +1,7 @@
 //! The index, which says in which pack each blob is.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::sync::Mutex;
+use std::sync::{Mutex, OnceLock};
 
 use serde::{Deserialize, Serialize};
 
@@ -126,6 +126,39 @@ impl Index {
         (index.listed, index.sizes) = (index.packs.len(), sizes);
         index.sort();
         Ok(index)
+    }
+
+    /// Adds an index file that lists this blob, unless its place is known. It parses no other file, and checks no pack.
+    pub(crate) fn locate(
+        &mut self,
+        repository: &Repository,
+        kind: Kind,
+        id: Id,
+    ) -> Result<(), Error> {
+        if !self.find(kind, id).is_empty() {
+            return Ok(());
+        }
+        let (mut files, name) = (repository.store.list(Folder::Index)?, id.to_string());
+        // A backup's last file has its tree and its small files, and is not full.
+        files.sort_unstable_by_key(|(_, size)| *size);
+        let found = OnceLock::new();
+        for_each(files, |(file, _)| {
+            if found.get().is_none()
+                && let Ok(text) = String::from_utf8(repository.load_text(Folder::Index, file)?)
+                && text.contains(&name)
+                && let Ok(parsed) = serde_json::from_str::<IndexFile>(&text)
+            {
+                found.get_or_init(|| parsed.packs);
+            }
+            Ok(())
+        })?;
+        found
+            .into_inner()
+            .into_iter()
+            .flatten()
+            .for_each(|pack| self.add(pack, true));
+        self.sort();
+        Ok(())
     }
 
     /// Also locates the blobs of the packs that no index file lists. Those copies come last.

@@ -51,6 +51,21 @@ impl Reader {
         Self::open_with(repository, backup, None)
     }
 
+    /// The content of a file of one chunk, without loading the whole index. After `None`, an open reader may still find it.
+    #[must_use]
+    pub fn peek(repository: &Repository, backup: Id, name: &str) -> Option<Vec<u8>> {
+        let (tree, mut index) = (repository.snapshot(backup).ok()?.tree, Index::default());
+        index.locate(repository, Kind::Tree, tree).ok()?;
+        let files = index.files(repository, tree).ok()?;
+        let file = files.iter().find(|file| file.name == name)?;
+        let [chunk] = file.chunks[..] else {
+            return None;
+        };
+        index.locate(repository, Kind::Data, chunk).ok()?;
+        let content = index.read(repository, Kind::Data, chunk).ok();
+        content.filter(|content| content.len() as u64 <= MAX_SMALL_FILE_BYTES)
+    }
+
     fn open_with(repository: &Repository, backup: Id, lock: Option<Lock>) -> Result<Self, Error> {
         let snapshot = repository.snapshot(backup)?;
         let index = Index::load(repository, true)?;

@@ -197,22 +197,27 @@ impl Repository {
     }
 
     pub(crate) fn load<T: DeserializeOwned>(&self, folder: Folder, id: Id) -> Result<T, Error> {
+        let parsed = serde_json::from_slice(&self.load_text(folder, id)?);
+        parsed.map_err(|_| Error::Damaged(folder.path(id)))
+    }
+
+    pub(crate) fn load_text(&self, folder: Folder, id: Id) -> Result<Vec<u8>, Error> {
         let path = folder.path(id);
         let sealed = self.read(&path, None)?;
-        let parse = || {
-            let mut plain = self.key.open(&sealed).filter(|_| Id::of(&sealed) == id)?;
-            if let [COMPRESSED, frame @ ..] = &plain[..] {
-                let mut text = Vec::new();
-                zstd::Decoder::new(frame)
-                    .ok()?
-                    .take(MAX_JSON_BYTES)
-                    .read_to_end(&mut text)
-                    .ok()?;
-                plain = text;
-            }
-            serde_json::from_slice(&plain).ok()
+        let decode = || {
+            let plain = self.key.open(&sealed).filter(|_| Id::of(&sealed) == id)?;
+            let [COMPRESSED, frame @ ..] = &plain[..] else {
+                return Some(plain);
+            };
+            let mut text = Vec::new();
+            zstd::Decoder::new(frame)
+                .ok()?
+                .take(MAX_JSON_BYTES)
+                .read_to_end(&mut text)
+                .ok()?;
+            Some(text)
         };
-        parse().ok_or(Error::Damaged(path))
+        decode().ok_or(Error::Damaged(path))
     }
 }
 

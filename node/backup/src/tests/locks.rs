@@ -45,3 +45,22 @@ fn a_restore_follows_the_chunks_that_a_prune_moves() {
     reader.read_file("vm.json").unwrap();
     assert!(reader.bad_files().is_empty());
 }
+
+#[test]
+fn a_small_file_is_found_without_the_whole_index_but_not_without_any() {
+    let (_dir, repository) = repository();
+    // The second backup has its tree in one index file, and its definition in another.
+    let [_, backup] = [1, 2].map(|seed| back_up_small(&repository, seed));
+    let read = || {
+        Reader::open(&repository, backup)
+            .unwrap()
+            .read_file("vm.json")
+            .unwrap()
+    };
+    assert_eq!(Reader::peek(&repository, backup, "vm.json"), Some(read()));
+    for (id, _) in repository.store.list(Folder::Index).unwrap() {
+        repository.store.remove(&Folder::Index.path(id)).unwrap();
+    }
+    assert_eq!(Reader::peek(&repository, backup, "vm.json"), None);
+    assert!(!read().is_empty());
+}

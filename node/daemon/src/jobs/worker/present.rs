@@ -69,26 +69,27 @@ pub(super) fn run(
     let reason = access.as_ref().err().cloned().unwrap_or_default();
     status.set(&reason);
     let ((requests, wanted), (fetched, responses)) = (sync_channel(1), sync_channel(1));
+    // It opens the backup at once, while the guest boots or discovers the disk.
     let fetch = move || {
-        let mut first = wanted.recv().ok();
-        while let Some(range) = first {
+        let mut pending = None;
+        loop {
             let served = access.as_ref().map_err(String::clone).and_then(|access| {
                 open(access, backup)
-                    .and_then(|reader| serve(&reader, &file, range, &wanted, &fetched))
+                    .and_then(|reader| serve(&reader, &file, &mut pending, &wanted, &fetched))
                     .map_err(|error| error.to_string())
             });
             let Err(reason) = served else { return };
-            let (failure, retry_at) = (Failure::Target(reason), Instant::now() + RETRY_INTERVAL);
-            first = loop {
-                match fetched
-                    .send(Err(failure.clone()))
-                    .ok()
-                    .and_then(|()| wanted.recv().ok())
+            let retry_at = Instant::now() + RETRY_INTERVAL;
+            loop {
+                if pending.is_some() && fetched.send(Err(Failure::Target(reason.clone()))).is_err()
                 {
-                    Some(_) if Instant::now() < retry_at => {}
-                    next => break next,
+                    return;
                 }
-            };
+                let Ok(next) = wanted.recv() else { return };
+                if pending.replace(next).is_none() || Instant::now() >= retry_at {
+                    break;
+                }
+            }
         }
     };
     std::thread::Builder::new()
@@ -119,23 +120,26 @@ fn open(access: &Access, backup: Id) -> Result<Reader, Error> {
     )
 }
 
-/// Responds to `first` and the later requests. After an error, the caller responds to the last one.
+/// Responds to the `pending` request and the later ones. After an error, the caller responds to the one that is then pending.
 fn serve(
     reader: &Reader,
     file: &str,
-    first: Range<u64>,
+    pending: &mut Option<Range<u64>>,
     wanted: &Receiver<Range<u64>>,
     fetched: &SyncSender<Fetched>,
 ) -> Result<(), Error> {
     let mut disk = RandomAccess::new(reader, &[file])?;
-    for range in std::iter::once(first).chain(wanted) {
+    for range in pending.take().into_iter().chain(wanted) {
         let mut data = Vec::with_capacity((range.end - range.start) as usize);
         while let left @ 1.. = (range.end - range.start) as usize - data.len() {
             match disk.read(0, range.start + data.len() as u64) {
                 Ok(bytes) => data.extend(&bytes[..bytes.len().min(left)]),
                 // Damage costs only the chunks that it touches.
                 Err(Error::Lost(_)) => break,
-                Err(error) => return Err(error),
+                Err(error) => {
+                    *pending = Some(range);
+                    return Err(error);
+                }
             }
         }
         let end = range.start + data.len() as u64;

@@ -85,6 +85,24 @@ pub(super) fn forget(repository: &Repository, backup: Id) -> Result<(), JobError
 
 pub(super) fn describe(repository: &Repository, backup: Id) -> Result<VmDefinition, JobError> {
     check_exists(repository, backup)?;
+    let json = Reader::peek(repository, backup, DEFINITION)
+        .map_or_else(|| search_definition(repository, backup), Ok)?;
+    let mut definition: VmDefinition = serde_json::from_slice(&json).map_err(|error| {
+        let backup = backup.short();
+        let text = format!("cannot read {DEFINITION} of backup {backup}: {error}");
+        CodedError::new(ErrorCode::SnapshotNewer, text).with_fix(
+            "use the version of Godwit that made it, or restore its disks with `restic restore`",
+        )
+    })?;
+    // Earlier versions have the ID only in a tag.
+    if definition.id.is_none() {
+        definition.id = repository.snapshot(backup)?.tag(tags::VM).map(Into::into);
+    }
+    Ok(definition)
+}
+
+/// Reads the definition from any pack that has it.
+fn search_definition(repository: &Repository, backup: Id) -> Result<Vec<u8>, JobError> {
     let lost = |part: &str, fix: &str, error| match error {
         godwit_backup::Error::Lost(_) => {
             let text = format!(
@@ -102,25 +120,13 @@ pub(super) fn describe(repository: &Repository, backup: Id) -> Result<VmDefiniti
     };
     let reader = Reader::open(repository, backup)
         .map_err(|error| lost("list of chunks", "use another backup", error))?;
-    let json = reader.read_file(DEFINITION).map_err(|error| {
+    reader.read_file(DEFINITION).map_err(|error| {
         lost(
             "VM definition",
             "use another backup, or get its disks with `restic dump`",
             error,
         )
-    })?;
-    let mut definition: VmDefinition = serde_json::from_slice(&json).map_err(|error| {
-        let backup = backup.short();
-        let text = format!("cannot read {DEFINITION} of backup {backup}: {error}");
-        CodedError::new(ErrorCode::SnapshotNewer, text).with_fix(
-            "use the version of Godwit that made it, or restore its disks with `restic restore`",
-        )
-    })?;
-    // Earlier versions have the ID only in a tag.
-    if definition.id.is_none() {
-        definition.id = repository.snapshot(backup)?.tag(tags::VM).map(Into::into);
-    }
-    Ok(definition)
+    })
 }
 
 pub(super) fn restore(
