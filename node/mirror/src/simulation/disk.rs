@@ -40,6 +40,10 @@ pub(super) struct Disk {
     pub(super) modified: u64,
     /// The error of about every third operation.
     pub(super) fault: Option<io::ErrorKind>,
+    /// How many reads in a row that has failed.
+    failed_reads: u32,
+    /// Whether they were ever so many that no reader could tell them from a bad sector.
+    pub(super) has_seemed_unreadable: bool,
     pub(super) is_hung: bool,
     /// The abandoned calls, which keep the lock.
     stuck: Vec<(Option<Late>, Option<Rc<()>>)>,
@@ -92,6 +96,8 @@ impl Disk {
             durable_sectors: BTreeMap::new(),
             modified: 0,
             fault: None,
+            failed_reads: 0,
+            has_seemed_unreadable: false,
             is_hung: false,
             stuck: Vec::new(),
             rejects_metadata: false,
@@ -326,7 +332,14 @@ impl Medium for Open {
         if disk.bad_sector.is_some_and(|at| range.contains(&at)) {
             return Err(io::Error::other("bad sector"));
         }
-        disk.attempt(false)?;
+        let result = disk.attempt(false);
+        disk.failed_reads = if result.is_ok() {
+            0
+        } else {
+            disk.failed_reads + 1
+        };
+        disk.has_seemed_unreadable |= disk.failed_reads >= 3;
+        result?;
         Ok(disk.cached[range.start as usize..range.end as usize]
             .to_vec()
             .into())

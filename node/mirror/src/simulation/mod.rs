@@ -317,7 +317,16 @@ impl World {
         }
         self.check_digests();
         let view = committed(&self.log);
-        assert_eq!(view.damage, None, "a false alarm");
+        let is_explained = || {
+            self.disks
+                .values()
+                .any(|(_, disk)| disk.borrow().has_seemed_unreadable)
+        };
+        assert!(
+            view.damage.is_none() || is_explained(),
+            "a false alarm: {:?}",
+            view.damage
+        );
         assert!(
             view.replicas.iter().all(|one| !one.is_disputed
                 || one.is_discarded && self.may_be_set_aside.contains(&one.id)),

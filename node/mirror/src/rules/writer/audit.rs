@@ -15,6 +15,8 @@ use crate::rules::sparse::SparseChunk;
 
 /// The reading of a region with a read error.
 const UNREADABLE: u64 = 1;
+/// A bad sector fails every time, and a bad cable does not.
+const READ_ATTEMPTS: u32 = 3;
 /// The most digests in one request.
 const BATCH: usize = 1 << 16;
 /// How far a rate-limited audit may catch up after a delay.
@@ -55,8 +57,17 @@ impl Finding {
             return Ok(Self::Hole(data - data % M::CHUNK_BYTES));
         }
         let range = left.start..left.end.min(left.start + M::CHUNK_BYTES);
-        let Ok(chunk) = SparseChunk::read(primary, &range) else {
-            return Ok(Self::Chunk(None, M::CHUNK_BYTES));
+        let mut failures = 0;
+        let chunk = loop {
+            if let Ok(chunk) = SparseChunk::read(primary, &range) {
+                break chunk;
+            }
+            // The data of a disk that fails as a whole may be intact.
+            primary.sync()?;
+            failures += 1;
+            if failures == READ_ATTEMPTS {
+                return Ok(Self::Chunk(None, M::CHUNK_BYTES));
+            }
         };
         let sum = chunk.blocks().fold(0, |sum, (block, data)| {
             sum ^ contribution::<M>(range.start + block.start as u64, data.unwrap_or_default())
