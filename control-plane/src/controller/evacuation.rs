@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use godwit_proto::cluster::{Command, Fault, Guest, Owner, PoolKind};
+use godwit_proto::cluster::{
+    Command, Fault, Guest, Owner, PoolKind, ReplicaChange, ReplicaCommand,
+};
 use godwit_proto::id::{Epoch, GuestId, NodeId, OperationId};
 use godwit_proto::migrate::Terms;
 
@@ -104,7 +106,7 @@ impl Controller {
             urgent: true,
             ..Terms::default()
         };
-        let mut due = Vec::new();
+        let (mut due, mut stuck) = (Vec::new(), Vec::new());
         for (id, reason) in &misplaced {
             let settled_at = || {
                 now + state
@@ -118,6 +120,9 @@ impl Controller {
             {
                 last.next_at = now + backoff(last.count);
             }
+            if let Some(guest) = state.guest(*id).filter(|guest| memory.is_due(now, guest)) {
+                stuck.extend(stuck_pool_changes(state, guest));
+            }
             due.extend(state.guest(*id).filter(|guest| {
                 matches!(guest.ownership.owner, Owner::Node { node, .. } if !state.is_silent(node))
                     && memory.is_due(now, guest)
@@ -127,6 +132,14 @@ impl Controller {
                     && (self.space.is_some() || !has_local_volumes(state, guest))
             }));
         }
+        for command in stuck {
+            self.propose(
+                tick,
+                Subject::Volume(command.volume),
+                Command::Replica(command),
+            );
+        }
+        let memory = &mut self.evacuations;
         if due.is_empty() || now < memory.next_plan_at {
             return;
         }
@@ -164,6 +177,24 @@ impl Controller {
             self.propose(tick, Subject::Guest(guest.id), command);
         }
     }
+}
+
+/// Cancels the pool changes of volumes whose primary the VM has left. They copy nothing (REP-33), and exclude its migration.
+fn stuck_pool_changes<'a>(
+    state: &'a State,
+    guest: &'a Guest,
+) -> impl Iterator<Item = ReplicaCommand> {
+    state
+        .replicated_volumes(guest)
+        .filter_map(|(volume, found)| {
+            let primary = found
+                .primary()
+                .filter(|primary| found.is_detached() && primary.pool != found.pool)?;
+            Some(ReplicaCommand {
+                volume: volume.id,
+                change: ReplicaChange::MovePool(primary.pool),
+            })
+        })
 }
 
 fn backoff(attempts: u32) -> Duration {

@@ -1,10 +1,10 @@
 //! When VMs leave a node with a fault.
 
-use godwit_proto::cluster::{Fault, GuestControl, HostFaultPolicy};
+use godwit_proto::cluster::{Fault, GuestControl, HostFaultPolicy, ReplicaChange};
 
 use super::*;
 use crate::health::tests::{HANGING, UNPLUGGED, report, with_broken_rule};
-use crate::state::tests::replicated::{Cluster, VM, node};
+use crate::state::tests::replicated::{Cluster, VM, node, pool};
 
 /// A VM without disks on node 1 of three.
 fn diskless() -> World {
@@ -152,6 +152,12 @@ fn a_vm_that_has_left_its_own_disk_migrates_or_reboots_on_the_node_of_its_replic
     cluster.drop_replica(1, 1).unwrap();
     let mut world = World::of(cluster.workload.clone());
     assert_eq!(world.next_move(10).unwrap().0, 2);
+
+    // A change of pools would wait for the disk forever, and excludes a migration.
+    let mut moving = Cluster::running(3);
+    moving.change(1, ReplicaChange::MovePool(pool(2))).unwrap();
+    moving.drop_replica(1, 1).unwrap();
+    assert_eq!(World::of(moving.workload).next_move(60).unwrap().0, 2);
 
     cluster.control(GuestControl::Reboot).unwrap();
     cluster.observe(ObservedState::Stopped).unwrap();

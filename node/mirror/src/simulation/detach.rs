@@ -18,7 +18,7 @@ impl World {
         self.hang(self.primary_node());
     }
 
-    /// Migrates a VM that has stayed detached for 40 s.
+    /// Migrates a VM that has stayed detached for 40 s, as the controller does.
     pub(super) fn evacuate(&mut self) {
         let view = committed(&self.log);
         self.detached_at = view
@@ -30,6 +30,12 @@ impl World {
         let target = view.in_sync().next().map(|one| number(one.node));
         if let Some(target) = target.filter(|_| is_due && self.random.one_in(200)) {
             self.end_hardware_change();
+            if let Some(primary) = committed(&self.log)
+                .primary()
+                .filter(|_| committed(&self.log).is_moving())
+            {
+                self.change(ReplicaChange::MovePool(primary.pool));
+            }
             self.migrate(target);
         }
     }
