@@ -1,5 +1,6 @@
 //! The names of files and chunks in a repository.
 
+use std::cmp::Ordering;
 use std::fmt;
 use std::str::FromStr;
 
@@ -8,7 +9,7 @@ use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 /// The SHA-256 of a file or a chunk.
-#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct Id(pub(crate) [u8; 32]);
 
 impl Id {
@@ -26,9 +27,25 @@ impl Id {
 
     /// The first half, which halves the memory of a set of IDs and still has no second preimage within reach.
     pub(crate) fn prefix(&self) -> u128 {
-        self.0[..16]
-            .iter()
-            .fold(0, |all, byte| all << 8 | u128::from(*byte))
+        self.halves()[0]
+    }
+
+    fn halves(&self) -> [u128; 2] {
+        let (halves, _) = self.0.as_chunks();
+        [0, 1].map(|index| u128::from_be_bytes(halves[index]))
+    }
+}
+
+/// The order of the bytes, without a call to `memcmp`: loading an index sorts all its IDs.
+impl Ord for Id {
+    fn cmp(&self, other: &Self) -> Ordering {
+        self.halves().cmp(&other.halves())
+    }
+}
+
+impl PartialOrd for Id {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
     }
 }
 
