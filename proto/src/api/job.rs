@@ -102,9 +102,6 @@ pub struct JobResult {
     pub backup: Option<String>,
     /// What the user should know.
     pub notes: Vec<String>,
-    /// For a rollback, the epoch in which the VM resumes from the snapshot's memory. If that start fails, it boots in a later one.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub resume_epoch: Option<u64>,
 }
 
 /// A copy of a VM's configuration, disks and possibly memory at one moment.

@@ -3,8 +3,8 @@
 use godwit_proto::cluster::{
     ChangeStatus, EventKind, GrowthPhase, Guest, Job, JobPhase, Meta, Migration, MigrationPhase,
     MigrationReason, MigrationResize, MoveOutcome, Node, Object, ObjectRef, ObservedState,
-    Operation, OperationKind, OperationRecord, OperationState, OperationType as Type, Rebalance,
-    Roll, RollStep, RunIntent, Volume, VolumeReplica,
+    Operation, OperationKind, OperationRecord, OperationState, OperationType as Type, Owner,
+    Rebalance, Roll, RollStep, RunIntent, Volume, VolumeReplica,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{NodeId, OperationId, Timestamp};
@@ -145,8 +145,8 @@ impl State {
             Type::HardwareChange => self
                 .subject(record)
                 .map(|guest| self.hardware_outcome(guest)),
+            Type::Rollback => self.subject(record).map(|job| self.rollback_outcome(job)),
             Type::Snapshot
-            | Type::Rollback
             | Type::Clone
             | Type::Template
             | Type::Backup
@@ -194,6 +194,29 @@ impl State {
             }
             _ => return None,
         })
+    }
+
+    /// The job ends when it has switched the disks. Only the start that follows has the snapshot's memory (BAK-05).
+    fn rollback_outcome(&self, job: &Job) -> Outcome {
+        let vm = job.task.guest().and_then(|id| self.guest(id));
+        let (JobPhase::Succeeded(result), Some(vm)) = (&job.phase, vm) else {
+            return job_outcome(job);
+        };
+        let Some(epoch) = result.resumes.filter(|_| self.has_level_5()) else {
+            return Some(Ok(()));
+        };
+        let is_current = vm.ownership.highest == epoch && vm.ownership.owner != Owner::Nobody;
+        let cause = match &vm.observed.state {
+            ObservedState::Failed(error) => error.clone(),
+            _ if vm.intent == RunIntent::Stopped => return Some(Ok(())),
+            ObservedState::Running | ObservedState::Paused if is_current => return Some(Ok(())),
+            _ if is_current => return None,
+            _ => CodedError::new(ErrorCode::NodeNotReady, "its node was lost"),
+        };
+        Some(Err(cause.causing(format!(
+            "VM {} has the snapshot's disks, but did not resume from its memory, and boots instead",
+            vm.meta.name
+        ))))
     }
 
     pub(in crate::state) fn hardware_outcome(&self, guest: &Guest) -> Outcome {

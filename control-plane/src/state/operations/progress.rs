@@ -87,7 +87,13 @@ impl State {
             {
                 return Ok(Cancellation::Migration(id));
             }
-            (_, ObjectRef::Job(id)) => Command::Backup(BackupCommand::CancelJob(id)),
+            (_, ObjectRef::Job(id))
+                if self
+                    .object::<Job>(id)
+                    .is_none_or(|job| !job.phase.is_finished()) =>
+            {
+                Command::Backup(BackupCommand::CancelJob(id))
+            }
             (_, ObjectRef::Operation(operation)) => {
                 Command::Cluster(ClusterCommand::AbortOperation {
                     operation,
@@ -194,6 +200,13 @@ impl State {
     }
 
     fn job_progress(&self, job: &Job) -> Progress {
+        if job.phase.is_finished() {
+            return Progress {
+                phase: "resuming",
+                percent: None,
+                waits_for: Vec::new(),
+            };
+        }
         if job.phase == JobPhase::Running {
             let copies = job
                 .volumes

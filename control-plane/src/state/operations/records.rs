@@ -7,7 +7,7 @@ use godwit_proto::cluster::{
     Guest, Job, Migration, Node, Object, ObjectRef, Operation, OperationRecord, OperationType,
     Rebalance, Volume, limits, project_name,
 };
-use godwit_proto::id::{NodeId, OperationId};
+use godwit_proto::id::{JobId, NodeId, OperationId};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::lifecycle::Beginning;
@@ -43,6 +43,18 @@ impl State {
             };
             let restores = self.index.open_records.range(key(0)..=key(0xff));
             changed.extend(restores.map(|((node, _), _)| *node));
+            // So does a rollback that resumes its VM.
+            if changed.iter().any(|one| matches!(one, ObjectRef::Guest(_))) {
+                let key = |byte| {
+                    (
+                        ObjectRef::Job(JobId::from_bytes([byte; 16])),
+                        OperationType::Rollback,
+                    )
+                };
+                let jobs = self.index.open_records.range(key(0)..=key(0xff));
+                let rollbacks = jobs.filter(|((_, kind), _)| *kind == OperationType::Rollback);
+                changed.extend(rollbacks.map(|((job, _), _)| *job));
+            }
             for subject in changed {
                 self.track(context, subject);
             }

@@ -2,9 +2,11 @@
 
 use godwit_proto::api::RetentionReason;
 use godwit_proto::cluster::{
-    BackupCommand, Command, Object, ObservedState, ReplicaChange, ResourceCommand, RetainedCopy,
-    RetentionChange, RetentionPhase, RunIntent, Volume, WriterReport,
+    BackupCommand, Command, Object, ObservedState, OperationRecord, OperationType, ReplicaChange,
+    ResourceCommand, RetainedCopy, RetentionChange, RetentionPhase, RunIntent, Volume,
+    WriterReport,
 };
+use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{JobId, Timestamp};
 
 use super::redundancy::{assert_fixed, rollback};
@@ -288,4 +290,40 @@ fn a_restored_volume_has_the_damage_of_its_retained_copy() {
     cluster.change_copy(&copy, restore).unwrap();
     let damage = cluster.volume(volume(9)).damage();
     assert_eq!(damage.unwrap().offset, 512);
+}
+
+#[test]
+fn a_rollback_with_memory_ends_when_its_vm_has_resumed_or_lost_that_memory() {
+    for (end, succeeds) in [("runs", true), ("is stopped", true), ("fails", false)] {
+        let mut cluster = Cluster::running(3);
+        let snapshot = cluster.begin(tasks::snapshot(VM, "warm", true)).unwrap();
+        cluster.finish(snapshot).unwrap();
+        cluster.complete_rollback();
+        let record = |cluster: &Cluster| {
+            let mut all = cluster.state().objects::<OperationRecord>();
+            all.find(|one| one.kind == OperationType::Rollback)
+                .unwrap()
+                .clone()
+        };
+        assert_eq!(
+            cluster.state().progress(&record(&cluster)).unwrap().phase,
+            "resuming"
+        );
+        match end {
+            "runs" => cluster.observe(ObservedState::Running).unwrap(),
+            "is stopped" => drop(cluster.stop()),
+            _ => cluster
+                .observe(ObservedState::Failed(CodedError::new(
+                    ErrorCode::Disk,
+                    "corrupt",
+                )))
+                .unwrap(),
+        }
+        let ended = record(&cluster);
+        assert_eq!(
+            (ended.ended.is_some(), ended.error.is_none()),
+            (true, succeeds),
+            "{end}"
+        );
+    }
 }

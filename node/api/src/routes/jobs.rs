@@ -46,7 +46,6 @@ impl Collection for Job {
                 stored_bytes: result.stored_bytes,
                 backup: result.backup.clone(),
                 notes: result.notes.clone(),
-                resume_epoch: result.resumes.map(godwit_proto::id::Epoch::get),
             }),
             failure,
         })

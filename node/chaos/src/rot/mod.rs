@@ -103,6 +103,11 @@ pub(crate) fn perform(
     require(target.oldest_fault().is_none(), || {
         "another fault is active".into()
     })?;
+    if !attached::is_possible() {
+        workload
+            .journal
+            .note("skipped: attaching a damaged backup, which needs root and /dev/fuse");
+    }
     let (mut random, mut repaired, mut reported) = (Random::new(seed), 0, 0);
     while repaired + reported < blocks {
         let count = (blocks - repaired - reported)

@@ -9,7 +9,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 const EXTENSION: &str = "backup-status";
-/// Every write has this size and replaces the whole text, so that a full disk cannot fail it.
+/// Every write has this size and replaces the whole text, so that it usually needs no new space.
 const BYTES: usize = 256;
 
 /// The worker's end.

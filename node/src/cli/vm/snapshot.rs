@@ -7,7 +7,7 @@ use godwit_proto::api::{
     CloneGuest, CreateSnapshot, Guest, GuestState, Intent, Page, Rollback, Snapshot,
 };
 use godwit_proto::cluster::project_name;
-use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::codes::CodedError;
 use godwit_system::size::bytes;
 use serde_json::Value;
 
@@ -143,14 +143,12 @@ impl SnapshotCommand {
                 };
                 let call = client.roll_back(&found.id, &request);
                 let began = Instant::now();
-                job::run_then(session, call, *wait, |result| {
+                job::run_then(session, call, *wait, |_| {
                     let line = format!("rolled VM {vm} back to snapshot {snapshot}");
                     // `--timeout` includes the job, and the default does not.
                     let spent = began.elapsed();
                     let limit = wait.limit(LONGEST + spent).saturating_sub(spent);
-                    if let Err(mut error) =
-                        await_restart(session, &found.guest.id, result.resume_epoch, limit)
-                    {
+                    if let Err(mut error) = await_restart(session, &found.guest.id, limit) {
                         error.message = format!("{line}, but {}", error.message);
                         return Err(error);
                     }
@@ -180,13 +178,8 @@ impl SnapshotCommand {
     }
 }
 
-/// Waits until a VM runs after its rollback, unless it is meant to be off. Only the epoch `resumes` has the snapshot's memory.
-fn await_restart(
-    session: &Session,
-    id: &str,
-    resumes: Option<u64>,
-    limit: Duration,
-) -> Result<(), CodedError> {
+/// Waits until a VM runs after its rollback, unless it is meant to be off.
+fn await_restart(session: &Session, id: &str, limit: Duration) -> Result<(), CodedError> {
     // With shared blocks, the usual pause between two checks would be a large part of a rollback.
     let (began, show) = (Instant::now(), session.client.show::<Guest>(id).document());
     while began.elapsed() < limit.min(LOOK_EVERY * 2)
@@ -206,17 +199,6 @@ fn await_restart(
     match &guest.failure {
         Some(failure) if guest.intent != Intent::Stopped => {
             Err(failed_to_start(&guest, failure.clone().into()))
-        }
-        _ if guest
-            .epoch
-            .zip(resumes)
-            .is_some_and(|(epoch, resumes)| epoch != resumes)
-            && guest.moving.is_none() =>
-        {
-            let text =
-                "it has booted from the snapshot's disks instead of resuming from its memory";
-            Err(CodedError::new(ErrorCode::Other, text)
-                .with_fix("see `godwit event list` for the cause"))
         }
         _ => Ok(()),
     }

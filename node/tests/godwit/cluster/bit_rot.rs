@@ -179,9 +179,28 @@ fn a_rollback_has_damaged_memory_repaired_on_the_node_that_resumes_the_vm() {
     cluster.run(0, "cluster settings --resync-rate 0");
     cluster.run(0, &format!("job wait {id}"));
     cluster.until_running_on(0, "g", |node| node == 1);
-    assert_eq!(
-        cluster.show::<Job>(0, &id)["result"]["resume_epoch"],
-        cluster.epoch("g")
-    );
     assert!(fs::read(&on_b).unwrap() == intact[1]);
+}
+
+#[test]
+fn a_rollback_whose_vm_boots_instead_of_resuming_has_failed() {
+    let cluster = Cluster::of(1);
+    cluster.import_volume();
+    cluster.run_with_volume("heartbeat=200");
+    cluster.run(0, "vm snapshot g warm --memory");
+    let memory = file_name(&cluster.volume(0, "g.warm..memory"));
+    // This changes the file's time, so its digests no longer count, and only the VM's process finds the damage.
+    let file = File::options()
+        .write(true)
+        .open(cluster.default_pool(0).join(memory))
+        .unwrap();
+    file.write_all_at(b"damage", 5000).unwrap();
+    file.set_modified(UNIX_EPOCH).unwrap();
+    let id = string(&cluster.run(0, "vm rollback g warm --yes --no-wait")["id"]);
+    cluster.fails(
+        0,
+        &format!("job wait {id}"),
+        "did not resume from its memory",
+    );
+    cluster.until_running(0, "g");
 }
