@@ -41,7 +41,7 @@ pub use clone::{clone_file, grow};
 pub use convert::{Limits, Progress, scratch_dir, to_raw, to_raw_without_qemu};
 pub use error::ImageError;
 pub use inspect::{ImageInfo, inspect};
-pub use pool_file::PoolFile;
+pub use pool_file::{POOL_MARKER, PoolFile};
 pub use seed::{Seed, SeedError, change_seed_identity};
 pub use source::Source;
 pub use sparse::write as write_sparse;

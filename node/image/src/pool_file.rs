@@ -9,6 +9,8 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use rustix::io::Errno;
 use tempfile::{Builder, NamedTempFile};
 
+/// The file that marks the directory of a pool.
+pub const POOL_MARKER: &str = "godwit-pool.json";
 /// Bytes that are copied between two reports of the progress.
 const CHUNK: u64 = 64 << 20;
 /// The size of a volume is a multiple of this many bytes.
@@ -45,7 +47,7 @@ impl CopyError {
             Self::Read { .. } => error.with_fix("check the path and its permissions"),
             Self::Larger { image, .. } => error.with_fix(format!("use --size {image} or larger")),
             Self::Write { .. } => {
-                error.with_fix("check that the directory has free space and is writable")
+                error.with_fix("check that the pool is mounted, has free space and is writable")
             }
             Self::Used { .. } => error.with_fix("delete the volume and create it again"),
         }
@@ -172,6 +174,12 @@ fn copy(
 /// creates.
 fn new_file(pool: &Path) -> io::Result<NamedTempFile> {
     let owner = fs::metadata(pool)?;
+    // In another mount namespace, this is only the mount point. The node would not find the file, and create a blank one.
+    if !pool.join(POOL_MARKER).try_exists()? {
+        return Err(io::Error::other(format!(
+            "it has no {POOL_MARKER}, so the pool is not mounted there for this command"
+        )));
+    }
     let file = Builder::new().prefix(".import-").tempfile_in(pool)?;
     // With NFS's `root_squash`, root's files belong to another user, and cannot be given away.
     if owner.uid() != 0 && file.as_file().metadata()?.uid() == 0 {
@@ -219,6 +227,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (from, pool) = (dir.path().join("from"), dir.path().join("pool"));
         fs::create_dir(&pool).unwrap();
+        fs::write(pool.join(POOL_MARKER), "{}").unwrap();
         let source = File::create(&from).unwrap();
         source.set_len(300 * MIB + 5).unwrap();
         for (at, text) in [(0, b"first"), (100 * MIB, b"inner"), (300 * MIB, b"last!")] {
@@ -229,7 +238,7 @@ mod tests {
         assert_eq!(image.size(), 300 * MIB + 512);
         assert_eq!(told.last(), Some(&(300 * MIB + 5, 300 * MIB + 5)));
         image.become_volume("id").unwrap();
-        assert_eq!(fs::read_dir(&pool).unwrap().count(), 1);
+        assert_eq!(fs::read_dir(&pool).unwrap().count(), 2);
         let copy = File::open(pool.join("id")).unwrap();
         let found = copy.metadata().unwrap();
         assert_eq!(found.len(), 300 * MIB + 512);
@@ -245,7 +254,7 @@ mod tests {
         assert_eq!(second.size(), 400 * MIB);
         let error = second.become_volume("id").unwrap_err();
         assert!(error.to_string().contains("used before"), "{error}");
-        assert_eq!(fs::read_dir(&pool).unwrap().count(), 1, "it is gone");
+        assert_eq!(fs::read_dir(&pool).unwrap().count(), 2, "it is gone");
     }
 
     #[test]
@@ -262,10 +271,12 @@ mod tests {
         let (_, text) = code(copy(512));
         assert!(text.contains("--size 1024"), "{text}");
         fs::write(&from, "").unwrap();
+        assert!(code(copy(0)).1.contains("not mounted"));
+        fs::write(dir.path().join(POOL_MARKER), "{}").unwrap();
         assert_eq!(copy(0).unwrap().size(), 512);
         let absent = dir.path().join("absent");
         let (_, text) = code(PoolFile::copy(&from, &absent, 0, |_, _| {}));
         assert!(text.contains("cannot write"), "{text}");
-        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2);
     }
 }

@@ -20,7 +20,7 @@ use crate::directory::Directory;
 use crate::{Layout, Storage};
 
 /// The file that marks a pool.
-pub(crate) const MARKER: &str = "godwit-pool.json";
+pub(crate) const MARKER: &str = godwit_image::POOL_MARKER;
 /// The size limit of a marker, in bytes.
 const MAX_MARKER_BYTES: u64 = 4096;
 
