@@ -28,7 +28,7 @@ impl Cluster {
     }
 
     /// The nodes that may take the VM. Both ways to find them must agree.
-    fn targets(&self, purpose: Purpose) -> Vec<u8> {
+    pub(crate) fn targets(&self, purpose: Purpose) -> Vec<u8> {
         let (state, inventory) = (self.state(), self.state().inventory());
         let demand = Demand::new(state, inventory, self.vm(), purpose);
         let fitting = state

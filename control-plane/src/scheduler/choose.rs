@@ -143,6 +143,13 @@ impl Scheduler {
                 }
             }
         }
+        for slot in demand
+            .without_backup_keys
+            .iter()
+            .filter_map(|node| inventory.slot(*node))
+        {
+            candidates.remove(slot);
+        }
         let mut keep = |set: Option<&NodeSet>| match set {
             Some(set) => candidates.intersect(set),
             None => candidates.clear(),

@@ -52,8 +52,8 @@ pub struct Demand<'a> {
     /// The baseline of its last start, if it boots. Nodes that have it are preferred, because the guest may rely on it.
     pub(super) last_baseline: Option<BaselineId>,
     pub(super) selector: &'a Labels,
-    /// Whether it has the disk of a backup. A failover does not depend on that disk.
-    pub(super) needs_backup_keys: bool,
+    /// If it has the disk of a backup, the nodes that may not have the key.
+    pub(super) without_backup_keys: Vec<NodeId>,
     pub(super) pools: Vec<PoolId>,
     /// The local volumes, which restrict the nodes on which the VM can start.
     pub(super) bound: Vec<Binding>,
@@ -177,10 +177,18 @@ impl<'a> Demand<'a> {
             pc: template.hardware.pc.into(),
             boot_cpu: guest.boot_cpu.filter(|_| purpose.is_move()),
             selector: &template.node_selector,
-            needs_backup_keys: !is_failover
-                && state
-                    .volumes_of(template)
-                    .any(|volume| volume.backup.is_some()),
+            without_backup_keys: match state
+                .volumes_of(template)
+                .any(|volume| volume.backup.is_some())
+            {
+                true => Vec::from_iter(
+                    state
+                        .nodes()
+                        .filter(|node| !node.may_have_backup_keys())
+                        .map(|node| node.id),
+                ),
+                false => Vec::new(),
+            },
             pools,
             favored: favored.iter().filter_map(slot).collect(),
             last_resort: match is_failover {

@@ -467,7 +467,7 @@ pub fn check(
             });
         }
     }
-    if demand.needs_backup_keys && !node.may_have_backup_keys() {
+    if demand.without_backup_keys.contains(&node.id) {
         let (key, wanted) = ("backup-keys".into(), "allow".into());
         found.push(Rejection::Label {
             key,

@@ -8,6 +8,7 @@ use godwit_proto::cluster::{
 use super::changing::{assert_rejected, disk};
 use super::replicated::{Cluster, VM, pool, volume};
 use super::tasks;
+use crate::scheduler::Purpose;
 
 #[test]
 fn a_volume_of_a_backup_is_never_written_or_copied() {
@@ -61,6 +62,12 @@ fn a_volume_of_a_backup_is_never_written_or_copied() {
         1
     );
     cluster.cancel(job).unwrap();
+    // The emptiest node would be the first choice.
+    super::seeds::add_worker(&mut cluster);
+    cluster.cordon(2);
+    cluster.cordon(3);
+    assert_eq!(cluster.targets(Purpose::Move), [0_u8; 0]);
+    cluster.uncordon(2).unwrap();
     cluster.migrate(2).unwrap();
     assert!(cluster.volume(volume(2)).replication.is_none());
     cluster

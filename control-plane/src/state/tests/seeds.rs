@@ -28,7 +28,7 @@ fn cluster(shares_blocks: bool) -> Cluster {
     cluster
 }
 
-fn add_worker(cluster: &mut Cluster) -> NodeId {
+pub(super) fn add_worker(cluster: &mut Cluster) -> NodeId {
     let node = node(4).for_worker();
     cluster.join(4, |report| report.id = node);
     cluster.apply(commands::grant_lease(node)).unwrap();
