@@ -171,10 +171,10 @@ fn add_volume(state: &State, volume: &Volume, found: &mut Vec<Problem>) {
     };
     let problem = |kind| Problem::of(kind, volume);
     if let Some(damage) = replication.damage {
-        found.push(
-            problem(Kind::VolumeDamaged)
-                .because(&format!("no replica could repair {} bytes", damage.bytes)),
-        );
+        found.push(problem(Kind::VolumeDamaged).because(&format!(
+            "no reachable replica had {} bytes intact when they were read",
+            damage.bytes
+        )));
     }
     if replication.has_dispute() {
         found.push(problem(Kind::ReplicasDiffer));

@@ -94,7 +94,7 @@ const fn wording(kind: Kind) -> (Severity, &'static str, &'static str, &'static 
             Critical,
             "Volume % is damaged",
             "% volumes are damaged",
-            "Restore or verify the data, then run `godwit volume clear-damage`.",
+            "Unless a scrub has repaired it since, restore or verify the data. Then run `godwit volume clear-damage`.",
         ),
         Kind::ReplicasDiffer => (
             Critical,

@@ -48,7 +48,7 @@ pub struct Job {
     /// The progress of a running job. Present only when a single job is requested.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub progress: Option<JobProgress>,
-    /// The result of a job that has succeeded.
+    /// The result of a job that has succeeded, or of a rollback that has switched the disks but could not resume its VM.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub result: Option<JobResult>,
     /// The error of a job that has failed.

@@ -241,7 +241,8 @@ impl State {
     ) -> Result<String, Refusal> {
         let mut guest = self.want_stopped(id, None, VmAction::ReplaceDisks)?;
         check_gone(&guest)?;
-        let start = start && job.stopped_by != Some(StoppedBy::User);
+        let was_stopped = start && job.stopped_by == Some(StoppedBy::User);
+        let start = start && !was_stopped;
         self.check_replaceable(&job.task)?;
         let snapshot = self.table::<VmSnapshot>().want(snapshot)?.clone();
         let node = job
@@ -299,6 +300,9 @@ impl State {
             guest.controls.last_rollback = Some(job.id);
         }
         let resumes = self.restore_configuration(&mut guest, &snapshot, template, start);
+        if was_stopped && snapshot.memory.is_some() && self.has_level_5() {
+            result.notes.push("the VM was stopped meanwhile, so it boots at its next start; roll back again to resume it".into());
+        }
         if start && snapshot.memory.is_some() && !resumes {
             result
                 .notes

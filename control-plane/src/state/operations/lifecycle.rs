@@ -213,10 +213,11 @@ impl State {
             _ if is_current => return None,
             _ => CodedError::new(ErrorCode::NodeNotReady, "its node was lost"),
         };
-        Some(Err(cause.causing(format!(
-            "VM {} has the snapshot's disks, but did not resume from its memory, and boots instead",
-            vm.meta.name
-        ))))
+        let name = &vm.meta.name;
+        let text =
+            format!("VM {name} has the snapshot's disks, but did not resume from its memory");
+        let fix = format!("the cluster boots it instead; see `godwit vm show {name}`");
+        Some(Err(cause.causing(text).with_fix(fix)))
     }
 
     pub(in crate::state) fn hardware_outcome(&self, guest: &Guest) -> Outcome {

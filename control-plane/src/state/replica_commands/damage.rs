@@ -87,7 +87,7 @@ impl Edit<'_> {
             found,
         });
         self.event = Some(format!(
-            "{finder} found damage within {bytes} bytes, first at offset {offset}, and no replica has an intact copy; check the disk, and restore the data from a backup"
+            "{finder} found damage within {bytes} bytes, first at offset {offset}, and no reachable replica has an intact copy; check the disk, and restore the data from a backup"
         ));
     }
 

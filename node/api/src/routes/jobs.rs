@@ -3,9 +3,9 @@
 use axum::http::StatusCode;
 use axum::response::Response;
 use godwit_proto::api::{self, JobState};
-use godwit_proto::cluster::{BackupCommand, Command, Job, JobPhase, Task};
+use godwit_proto::cluster::{BackupCommand, Command, Job, JobPhase, OperationRecord, Task};
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::id::JobId;
+use godwit_proto::id::{JobId, OperationId};
 use godwit_system::random;
 
 use super::super::collection::Collection;
@@ -21,7 +21,17 @@ use crate::access::Scoped;
 
 impl Collection for Job {
     fn view(&self, state: &Scoped<'_>) -> api::Job {
+        // A rollback continues until its VM has resumed (OPS-01).
+        let record = state.object::<OperationRecord>(OperationId::from_bytes(*self.id.as_bytes()));
         let (phase, result, failure) = match &self.phase {
+            JobPhase::Succeeded(_) if record.is_some_and(|found| found.ended.is_none()) => {
+                (JobState::Running, None, None)
+            }
+            JobPhase::Succeeded(result)
+                if let Some(error) = record.and_then(|found| found.error.as_deref()) =>
+            {
+                (JobState::Failed, Some(result), Some(error.into()))
+            }
             JobPhase::Queued => (JobState::Queued, None, None),
             JobPhase::Running => (JobState::Running, None, None),
             JobPhase::Succeeded(result) => (JobState::Succeeded, Some(result), None),

@@ -202,5 +202,6 @@ fn a_rollback_whose_vm_boots_instead_of_resuming_has_failed() {
         &format!("job wait {id}"),
         "did not resume from its memory",
     );
+    assert_eq!(cluster.show::<Job>(0, &id)["state"], "failed");
     cluster.until_running(0, "g");
 }
