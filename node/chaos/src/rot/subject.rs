@@ -143,6 +143,7 @@ impl<'a> Subject<'a> {
                     self.roll_back().map_err(NoCopy::unexpected)?;
                     self.settled(NAME)?;
                     self.prepared = volume.file_name().into();
+                    self.await_retained(nodes_of(&volume).len())?;
                 }
             }
             Stored::Backup => {
@@ -154,6 +155,23 @@ impl<'a> Subject<'a> {
             }
         }
         self.require_no_alarm()
+    }
+
+    /// Waits until the nodes have renamed the old disk.
+    fn await_retained(&mut self, count: usize) -> Result<(), Failure> {
+        let (lab, prefix) = (&self.target.lab, format!("/{}.retained.", self.prepared));
+        let pools = Vec::from_iter(
+            lab.data_dirs()
+                .into_iter()
+                .map(|dir| dir.join(lab.pool_dir("default"))),
+        );
+        self.until(|_| {
+            let paths = pools.iter().flat_map(|pool| files_in(pool));
+            let renamed = paths.filter(|path| path.to_string_lossy().contains(&prefix));
+            require(renamed.count() >= count, || {
+                "the old disk is not retained".into()
+            })
+        })
     }
 
     pub(super) fn damage(
