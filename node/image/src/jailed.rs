@@ -1,6 +1,6 @@
 //! Inspects and converts somebody else's image in a jail: `godwit look-at-disk --convert` (docs/SECURITY.md).
 //!
-//! Its standard input is the image, its standard output the raw disk, and its standard error has a line of JSON for each [`Message`].
+//! Its standard input is the image, its standard output the raw disk, and its standard error has a line of JSON for each `Message`.
 //! What it says is only a claim: the caller's limits are enforced from outside.
 
 use std::fs::File;
