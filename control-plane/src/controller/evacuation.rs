@@ -187,12 +187,12 @@ fn stuck_pool_changes<'a>(
     state
         .replicated_volumes(guest)
         .filter_map(|(volume, found)| {
-            let primary = found
-                .primary()
-                .filter(|primary| found.is_detached() && primary.pool != found.pool)?;
+            // The primary may have changed pools before it failed, so the replicas that are left decide.
+            let is_stuck = found.is_detached() && found.in_sync().all(|one| one.pool != found.pool);
+            let left = found.in_sync().next().filter(|_| is_stuck)?;
             Some(ReplicaCommand {
                 volume: volume.id,
-                change: ReplicaChange::MovePool(primary.pool),
+                change: ReplicaChange::MovePool(left.pool),
             })
         })
 }

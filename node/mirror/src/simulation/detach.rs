@@ -30,11 +30,10 @@ impl World {
         let target = view.in_sync().next().map(|one| number(one.node));
         if let Some(target) = target.filter(|_| is_due && self.random.one_in(200)) {
             self.end_hardware_change();
-            if let Some(primary) = committed(&self.log)
-                .primary()
-                .filter(|_| committed(&self.log).is_moving())
-            {
-                self.change(ReplicaChange::MovePool(primary.pool));
+            let view = committed(&self.log);
+            let left = view.in_sync().next().map(|one| one.pool);
+            if let Some(pool) = left.filter(|_| view.in_sync().all(|one| one.pool != view.pool)) {
+                self.change(ReplicaChange::MovePool(pool));
             }
             self.migrate(target);
         }
