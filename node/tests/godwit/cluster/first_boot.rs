@@ -6,6 +6,7 @@ use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use godwit_testkit::{Load, TIMEOUT, claim, until_within};
 use serde_json::json;
 
 use super::Cluster;
@@ -25,6 +26,8 @@ fn the_image_determines_seed_and_ssh_user_and_ssh_waits_for_the_guest() {
     {
         return say_skipped("nftables or ssh is not installed");
     }
+    // Ansible needs seconds of CPU time before it connects.
+    claim(Load::BUSY);
     let dir = tempfile::tempdir().unwrap();
     let file = |name: &str, text: &str| {
         let path = dir.path().join(name);
@@ -141,7 +144,7 @@ fn ansible_reaches(cluster: &Cluster, dir: &Path, address: &str) {
     let Ok(mut ansible) = ansible else {
         return say_skipped("ansible is not installed");
     };
-    let accepted = cluster.until("Ansible connects or ends", |_| {
+    let accepted = until_within(3 * TIMEOUT, "Ansible connects or ends", || {
         let accepted = server.accept().ok();
         (accepted.is_some() || ansible.try_wait().unwrap().is_some()).then_some(accepted)
     });
