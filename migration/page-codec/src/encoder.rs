@@ -9,7 +9,7 @@
 //! 3. it was sent before, and its copy or the digests of its parts are known: as a delta (MIG-73);
 //! 4. in a block of up to 64 pages, compressed with zstd if that is fastest (MIG-74), else raw.
 //!
-//! The first round on a fast link needs neither copy nor digest: the link reads its pages from guest memory (MIG-101).
+//! The first round on a fast link needs no digests: the link takes its pages from that buffer (MIG-101).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -342,12 +342,6 @@ impl PageEncoder {
         out: &mut Output,
     ) -> Result<(), EncodeError> {
         self.plan = self.codec.next_block();
-        if self.is_direct((first, count))
-            && let Some(view) = memory.view(first, count)
-        {
-            self.encode_view(first, &view, out);
-            return Ok(());
-        }
         let mut block = self.pool.take();
         let read = memory.read(first, block.fill(count as usize * PAGE_BYTES));
         read.map_err(|source| EncodeError::Memory {
@@ -355,7 +349,11 @@ impl PageEncoder {
             count,
             source,
         })?;
-        self.encode_copy(first, &Bytes::from_owner(block), out);
+        let bytes = Bytes::from_owner(block);
+        match self.is_direct((first, count)) {
+            true => self.encode_direct(first, &bytes, out),
+            false => self.encode_copy(first, &bytes, out),
+        }
         Ok(())
     }
 
@@ -366,19 +364,20 @@ impl PageEncoder {
             && self.sink.round == 0
             && self.plan == Codec::Raw
             && !self.codec.link_is_slow()
+            && first + count <= digests.pages()
             && (first..first + count).all(|page| digests.known(page).is_none())
     }
 
-    fn encode_view(&mut self, first: u64, view: &Bytes, out: &mut Output) {
+    fn encode_direct(&mut self, first: u64, copy: &Bytes, out: &mut Output) {
         let mut direct = Pending::default();
-        for (page, bytes) in (first..).zip(view.as_chunks::<PAGE_BYTES>().0) {
+        for (page, bytes) in (first..).zip(copy.as_chunks::<PAGE_BYTES>().0) {
             match is_zero(bytes) {
                 true => self.add_zeros((page, 1), out),
                 false => direct.add_run((page, 1)),
             }
         }
         if direct.pages > 0 {
-            self.sink.send_direct(&direct, first, view, out);
+            self.sink.send_direct(&direct, first, copy, out);
         }
     }
 

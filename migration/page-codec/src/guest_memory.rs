@@ -2,7 +2,6 @@
 
 use std::error::Error;
 
-use bytes::Bytes;
 use godwit_proto::PageSet;
 
 /// Guest page size, bytes.
@@ -27,11 +26,6 @@ pub trait GuestMemory: Send + Sync {
     /// # Errors
     /// When the pages are not in memory, or memory cannot be read.
     fn read(&self, first: u64, bytes: &mut [u8]) -> Result<(), PortError>;
-    /// These pages without a copy, where that is possible. They change when the guest writes, so nothing may depend on reading
-    /// the same value twice.
-    fn view(&self, _first: u64, _count: u64) -> Option<Bytes> {
-        None
-    }
     /// Writes whole pages from `first` on.
     ///
     /// # Errors

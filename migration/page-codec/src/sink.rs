@@ -72,18 +72,18 @@ impl Sink {
         out.push(payload);
     }
 
-    /// Sends the pages of `block` out of `view`, which starts at page `first`.
+    /// Sends the pages of `block` out of `copy`, which starts at page `first`.
     pub(super) fn send_direct(
         &mut self,
         block: &Pending,
         first: u64,
-        view: &Bytes,
+        copy: &Bytes,
         out: &mut Output,
     ) {
         let bytes = |pages: u64| pages as usize * PAGE_BYTES;
         self.send_head(BatchKind::Direct, 0, block, bytes(block.pages), out);
         for &(page, count) in &block.runs {
-            out.push(view.slice(bytes(page - first)..bytes(page - first + count)));
+            out.push(copy.slice(bytes(page - first)..bytes(page - first + count)));
         }
     }
 

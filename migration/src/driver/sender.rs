@@ -249,8 +249,6 @@ impl Sender {
     fn piece_pages(&mut self) -> u64 {
         let codec = self.encoder.codec_mut();
         match codec.current() == Codec::Raw && !codec.link_is_slow() {
-            // No copy has to stay in the cache.
-            true if self.round == 0 && self.streams[0].bulk.allows_direct() => 2 * RAW_PIECE_PAGES,
             true => RAW_PIECE_PAGES,
             false => PIECE_PAGES,
         }

@@ -7,7 +7,6 @@
 
 mod huge;
 mod mapping;
-mod view;
 
 use std::fs::File;
 use std::io;

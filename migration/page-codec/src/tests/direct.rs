@@ -23,7 +23,7 @@ fn make_fast(pair: &mut Pair) {
 }
 
 #[test]
-fn a_page_that_changes_while_the_link_reads_it_is_sent_again() {
+fn a_page_that_changes_while_it_is_copied_is_sent_again() {
     for chunk_bytes in [1400, 16_384, 61_963] {
         let (mut pair, source) = pair();
         make_fast(&mut pair);

@@ -77,11 +77,6 @@ impl GuestMemory for FakeMemory {
         Ok(())
     }
 
-    fn view(&self, first: u64, count: u64) -> Option<bytes::Bytes> {
-        let mut bytes = vec![0; count as usize * PAGE_BYTES];
-        self.read(first, &mut bytes).ok().map(|()| bytes.into())
-    }
-
     fn write(&self, first: u64, bytes: &[u8]) -> Result<(), PortError> {
         let mut pages = self.pages.write().unwrap();
         let count = bytes.len() / PAGE_BYTES;

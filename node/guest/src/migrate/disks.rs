@@ -192,10 +192,6 @@ impl ports::GuestMemory for MemoryAndDisks {
         })
     }
 
-    fn view(&self, first: u64, count: u64) -> Option<bytes::Bytes> {
-        self.memory.view(first, count)
-    }
-
     fn write(&self, first: u64, from: &[u8]) -> Result<(), PortError> {
         let count = (from.len() / PAGE_BYTES) as u64;
         self.disks.each(first, count, |place, before, count| {

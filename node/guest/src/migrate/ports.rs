@@ -3,7 +3,6 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use bytes::Bytes;
 use godwit_migration::ports::{self, PortError};
 use godwit_proto::PageSet;
 use godwit_proto::codes::{CodedError, ErrorCode};
@@ -40,11 +39,6 @@ impl ports::GuestMemory for MemoryPort {
 
     fn read(&self, first: u64, bytes: &mut [u8]) -> Result<(), PortError> {
         Ok(self.0.read(offset(first)?, bytes)?)
-    }
-
-    fn view(&self, first: u64, count: u64) -> Option<Bytes> {
-        let view = self.0.view(offset(first).ok()?, offset(count).ok()?);
-        view.map(Bytes::from_owner)
     }
 
     fn write(&self, first: u64, bytes: &[u8]) -> Result<(), PortError> {
