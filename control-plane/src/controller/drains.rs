@@ -143,7 +143,12 @@ impl Controller {
         }
         let unmeasured = Space::default();
         let space = self.space.as_ref().unwrap_or(&unmeasured);
-        let round = plan::drain_round(state, space, node, planned, &later);
+        let mut round = plan::drain_round(state, space, node, planned, &later);
+        if space.is_sharing() && !round.plan.blocked.is_empty() {
+            round.plan.blocked = plan::drain_round(state, &unmeasured, node, planned, &later)
+                .plan
+                .blocked;
+        }
         self.park_blocked(tick, drain, (&round.plan.blocked, given_up));
         let terms = planned.map_or_else(Terms::default, |plan| plan.terms.clone());
         self.start_moves(tick, drain.id, &round.plan, &terms);

@@ -37,7 +37,11 @@ impl Controller {
         let has_no_target = |one: &Blocker| one.error.code() == ErrorCode::Unschedulable;
         // Unlike a round, this plan does not skip busy VMs or rule out busy targets.
         let unmeasured = Space::default();
-        let space = self.space.as_ref().unwrap_or(&unmeasured);
+        let space = self
+            .space
+            .as_ref()
+            .filter(|space| !space.is_sharing())
+            .unwrap_or(&unmeasured);
         let planned = plan::evacuate(state, space, node, false);
         let is_idle = state.inventory().migrations() == 0;
         let blocked = blocked.iter().filter(|one| is_idle || !has_no_target(one));

@@ -30,6 +30,7 @@ pub struct Space {
     incoming: BTreeMap<(NodeId, u64), u64>,
     /// The new replicas that `incoming` includes.
     reserved: BTreeSet<(NodeId, VolumeId)>,
+    is_sharing: bool,
 }
 
 /// A volume that a migration copies.
@@ -170,6 +171,12 @@ impl Space {
         let volumes = space.volumes.iter();
         let volumes = volumes.filter_map(|(id, bytes)| Some(((node, id.parse().ok()?), *bytes)));
         self.allocated.extend(volumes);
+        self.is_sharing |= space.is_sharing;
+    }
+
+    /// Whether a node may be about to free space (REP-35). Until then, a lack of it is no reason to give up.
+    pub(crate) const fn is_sharing(&self) -> bool {
+        self.is_sharing
     }
 
     /// The state's inventory with these measurements, less what migrations in progress still need.

@@ -6,7 +6,8 @@
 use std::cmp::Reverse;
 
 use godwit_proto::cluster::{
-    Job, ObjectRef, Replication, VmSnapshot, Volume, VolumeOrigin, VolumeReplica, project_name,
+    Job, Object, ObjectRef, Replication, VmSnapshot, Volume, VolumeOrigin, VolumeReplica,
+    project_name,
 };
 use godwit_proto::id::{ImageId, NodeId, PoolId, VolumeId};
 
@@ -16,6 +17,8 @@ use crate::state::{State, millis_between};
 const FRESH_MS: u64 = 600_000;
 /// How many clones of clones are followed back to their image.
 const MAX_ANCESTORS: usize = 8;
+/// Each one costs a pass over the blocks that are not shared yet.
+const MAX_SIBLINGS: usize = 2;
 
 /// A file that probably has most of a volume's blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,6 +52,40 @@ pub fn seeds(state: &State, volume: &Volume, node: NodeId, pool: PoolId) -> Vec<
     near.map(|other| Seed::Volume(other.id))
         .chain(image)
         .collect()
+}
+
+/// The disks in `pool` on `node` that descend from the same image or disk as that of a VM, the oldest first (REP-35).
+#[must_use]
+pub fn siblings(state: &State, volume: &Volume, node: NodeId, pool: PoolId) -> Vec<VolumeId> {
+    let family = family_of(state, volume);
+    let is_sibling = |other: &&Volume| {
+        may_share(volume, other)
+            && !is_closed_to_vms(other)
+            && other.damage().is_none()
+            && replicas_of(other).any(|one| (one.node, one.pool) == (node, pool) && one.is_usable())
+            && family_of(state, other) == family
+    };
+    let mut found = Vec::from_iter(
+        state
+            .volumes_on(node)
+            .filter(|_| !is_closed_to_vms(volume))
+            .filter(is_sibling),
+    );
+    found.sort_by_key(|one| (one.meta.created, one.id));
+    found
+        .into_iter()
+        .map(|one| one.id)
+        .take(MAX_SIBLINGS)
+        .collect()
+}
+
+/// The earliest known ancestor, which may have been deleted.
+fn family_of(state: &State, volume: &Volume) -> VolumeOrigin {
+    let ancestors = std::iter::successors(Some(volume), |one| source_of(state, one));
+    let first = ancestors.take(MAX_ANCESTORS).last().unwrap_or(volume);
+    first
+        .origin()
+        .unwrap_or(VolumeOrigin::Volume(first.public_id()))
 }
 
 /// Whether the next state of `volume` gives it a writer that its seeds were not chosen for.

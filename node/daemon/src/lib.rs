@@ -270,6 +270,7 @@ async fn serve(
         images: node.images.clone(),
         dir: data.replica_servers(),
         equal: node.jobs.equal_replicas.clone(),
+        sharing: Arc::default(),
         recordings: Arc::new(tokio::sync::Semaphore::new(
             storage::replicas::CONCURRENT_RECORDINGS,
         )),

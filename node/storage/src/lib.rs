@@ -52,7 +52,9 @@ pub use self::images::{ImageReader, ImageWriter, PartialImage};
 pub use self::metadata_reserve::EmergencySpace;
 pub use self::pool_space::{AvailablePool, reserve_bytes};
 pub use self::scrub::{ScrubItem, Stored};
-pub use self::volumes::{DigestUse, InitialContent, JobAccess, LocalCopy, SeededFile, VolumeFile};
+pub use self::volumes::{
+    DigestUse, InitialContent, JobAccess, LocalCopy, PendingSharing, SeededFile, VolumeFile,
+};
 pub use pool_probe::PoolDevice;
 pub use probe_process::ProbeProcess;
 
@@ -67,6 +69,8 @@ pub struct Storage {
     /// Held from listing a volume's files in a local pool until they are changed.
     local_volumes: Mutex<()>,
     clones: volumes::Clones,
+    image_copies: volumes::ImageCopies,
+    pending_sharing: PendingSharing,
     extensions: volumes::Extensions,
     reclaims: volumes::Reclaims,
     image_checks: image_check::ImageChecks,
@@ -115,6 +119,8 @@ impl Storage {
             allowed,
             local_volumes: Mutex::default(),
             clones: volumes::Clones::default(),
+            image_copies: volumes::ImageCopies::default(),
+            pending_sharing: PendingSharing::default(),
             extensions: volumes::Extensions::default(),
             reclaims: volumes::Reclaims::default(),
             image_checks: image_check::ImageChecks::default(),

@@ -63,7 +63,10 @@ impl Storage {
         saved_blocks_yield: &dyn Fn(VolumeId) -> bool,
     ) -> HostSpace {
         let store = fs::metadata(self.data_dir()).map(|found| found.dev()).ok();
-        let mut space = HostSpace::default();
+        let mut space = HostSpace {
+            is_sharing: self.pending_sharing.is_held(),
+            ..HostSpace::default()
+        };
         let mut reclaimable = BTreeMap::<u64, u64>::new();
         for pool in local {
             let Some(directory) = self.open_pool(pool) else {
@@ -82,6 +85,9 @@ impl Storage {
             space
                 .volumes
                 .extend(allocated(&directory).unwrap_or_default());
+        }
+        for (volume, bytes) in self.image_copies.allocated() {
+            space.volumes.entry(volume).or_insert(bytes);
         }
         for pool in space.pools.values_mut() {
             pool.free_bytes += reclaimable[&pool.file_system];

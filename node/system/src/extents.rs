@@ -11,6 +11,7 @@ use std::os::unix::fs::MetadataExt;
 use rustix::ioctl::{Opcode, Updater, ioctl, opcode};
 
 const FICLONERANGE: Opcode = opcode::write::<[u64; 4]>(0x94, 13);
+const FIDEDUPERANGE: Opcode = opcode::read_write::<[u64; 3]>(0x94, 54);
 const FS_IOC_FIEMAP: Opcode = opcode::read_write::<[u64; 4]>(b'f', 11);
 const FS_IOC_FSGETXATTR: Opcode = opcode::read::<Attributes>(b'X', 31);
 const FS_IOC_FSSETXATTR: Opcode = opcode::write::<Attributes>(b'X', 32);
@@ -75,6 +76,32 @@ pub fn share_range(from: &File, to: &File, range: Range<u64>) -> io::Result<()> 
     ];
     // SAFETY: the array has the layout of `struct file_clone_range`, and the descriptor in it is borrowed for the call.
     Ok(unsafe { ioctl(to, Updater::<FICLONERANGE, _>::new(&mut request)) }?)
+}
+
+/// As [`share_range`], but only if both files have the same content there, which the kernel checks while it blocks all writes.
+/// Returns the bytes that are now shared.
+///
+/// # Errors
+/// As [`share_range`].
+pub fn share_range_if_equal(from: &File, to: &File, range: Range<u64>) -> io::Result<u64> {
+    // The source's offset, the length and the number of destinations; then the destination, its offset, and the results.
+    let mut request = [
+        range.start,
+        range.end - range.start,
+        1,
+        to.as_raw_fd() as u64,
+        range.start,
+        0,
+        0,
+    ];
+    // SAFETY: on little-endian hosts, the array has the layout of `struct file_dedupe_range` with one `struct
+    // file_dedupe_range_info`, and the descriptor in it is borrowed for the call.
+    unsafe { ioctl(from, Updater::<FIDEDUPERANGE, _>::new(&mut request)) }?;
+    match request[6] as i32 {
+        0 => Ok(request[5]),
+        error @ ..0 => Err(io::Error::from_raw_os_error(-error)),
+        _ => Ok(0),
+    }
 }
 
 /// Makes a write to a shared block allocate only that block, in the files that are created in `directory` from now on. By default, XFS

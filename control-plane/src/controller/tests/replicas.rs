@@ -389,6 +389,26 @@ fn a_drain_moves_replicas_only_on_request() {
 }
 
 #[test]
+fn a_lack_of_space_blocks_no_drain_while_arrived_disks_begin_to_share_blocks() {
+    let mut cluster = Cluster::new(2);
+    cluster.failover = FailoverPolicy::Never;
+    cluster.create_volume(1, &[1]);
+    cluster.create_vm(&[1]);
+    cluster.drain(1, false).unwrap();
+    let mut leader = Leader::of(&cluster);
+    for is_sharing in [true, false] {
+        let (mut space, mut target) = (space(&cluster, &[0]), usage(0, std::iter::empty()));
+        target.space.as_mut().unwrap().is_sharing = is_sharing;
+        space.add(node(2), &target);
+        leader.controller.set_space(Some(space));
+        leader.run(&mut cluster, 10);
+        let blockers = &cluster.state().drain_of(node(1)).unwrap().blockers;
+        assert_eq!(blockers.is_empty(), is_sharing, "{blockers:?}");
+        assert!(!cluster.is_migrating());
+    }
+}
+
+#[test]
 fn a_blocked_drain_gives_the_reason_and_rarely_measures_space() {
     let mut cluster = Cluster::running(3);
     cluster.cordon(3);

@@ -315,3 +315,40 @@ fn a_seeded_replica_is_removed_when_a_vm_gets_its_volume() {
     let found = replication(&cluster, copy);
     assert_eq!((found.replicas.len(), found.removed.len()), (1, 1));
 }
+
+#[test]
+fn disks_of_one_family_on_one_node_are_siblings() {
+    let (mut cluster, image) = (cluster(true), ImageId::from_bytes([1; 16]));
+    cluster
+        .apply(commands::create_image(image, "debian", 512, node(1)))
+        .unwrap();
+    for (number, on, image) in [
+        (1, 1, None),
+        (2, 1, None),
+        (3, 1, Some(image)),
+        (4, 1, Some(image)),
+        (5, 2, Some(image)),
+    ] {
+        create(&mut cluster, number, node(on), GIB, image);
+    }
+    cluster.create_vm(&[1]);
+    cluster.snapshot();
+    let (job, clone) = begin_clone(&mut cluster);
+    let of = |cluster: &Cluster, id| {
+        crate::volumes::siblings(cluster.state(), cluster.volume(id), node(1), pool(1))
+    };
+    assert_eq!(
+        of(&cluster, volume(1)),
+        [],
+        "neither its snapshot nor an unfinished clone"
+    );
+    cluster.finish(job).unwrap();
+    assert_eq!(
+        (of(&cluster, volume(1)), of(&cluster, clone)),
+        (vec![clone], vec![volume(1)])
+    );
+    assert_eq!(
+        (of(&cluster, volume(2)), of(&cluster, volume(3))),
+        (vec![], vec![volume(4)])
+    );
+}

@@ -13,6 +13,7 @@ mod replicas;
 mod retained;
 mod saved_blocks;
 mod seeding;
+mod sharing;
 
 use std::io;
 use std::sync::{MutexGuard, PoisonError};
@@ -35,7 +36,9 @@ pub use self::job_files::{DigestUse, JobAccess, VolumeFile};
 pub(crate) use self::reclaims::Reclaims;
 pub(crate) use self::replicas::metadata_name;
 pub(crate) use self::saved_blocks::{retire_metadata, volume_of_saved_blocks};
+pub(crate) use self::seeding::ImageCopies;
 pub use self::seeding::SeededFile;
+pub use self::sharing::PendingSharing;
 
 use crate::directory::Directory;
 use crate::{StateReader, Storage, digests};

@@ -57,6 +57,7 @@ mod rbd;
 mod rebalance;
 mod recovery;
 mod reference;
+mod related_disks;
 mod released;
 mod remote;
 mod replica_drains;

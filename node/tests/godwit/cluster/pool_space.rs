@@ -17,7 +17,7 @@ const MIB: u64 = 1 << 20;
 
 impl Cluster {
     /// Creates the pool `fast`, and in it volume `v` with `mib` of data. Returns the pool's directory on each node.
-    fn create_fast_pool(&self, mib: u64) -> Vec<PathBuf> {
+    pub(super) fn create_fast_pool(&self, mib: u64) -> Vec<PathBuf> {
         self.run(0, "pool create fast --size 512M");
         let path = string(&self.run(0, "pool show fast")["path"]);
         self.reached_by("fast", self.nodes.len());

@@ -7,6 +7,7 @@ mod primary_check;
 mod recording;
 mod seeding;
 mod server_process;
+mod sharing;
 mod subscriptions;
 mod supervisor;
 
@@ -49,6 +50,8 @@ pub(crate) struct Replicas {
     pub(crate) equal: watch::Sender<BTreeMap<VolumeId, u64>>,
     /// The turns at recording digests.
     pub(crate) recordings: Arc<tokio::sync::Semaphore>,
+    /// The turn at sharing blocks.
+    pub(crate) sharing: Arc<tokio::sync::Mutex<()>>,
     /// Whether the servers of the previous daemon are replaced, so that they run the installed binary.
     pub(crate) replaces_servers: bool,
 }

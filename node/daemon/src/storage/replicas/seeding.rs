@@ -10,13 +10,13 @@ use godwit_proto::cluster::{
     ObjectRef, Pool, ReplicaId, ReplicaProblem, Replication, SyncState, Volume, VolumeReplica,
 };
 use godwit_proto::id::NodeId;
-use godwit_storage::SeededFile;
+use godwit_storage::{PendingSharing, SeededFile};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot::{self, error::TryRecvError};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use super::Replicas;
+use super::{Replicas, sharing};
 
 /// How long this node's state may lag behind its desired state.
 const LEARN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -30,13 +30,19 @@ const SPACE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The clones in progress. Dropping a receiver stops its task.
 #[derive(Default)]
-pub(super) struct Seeding(BTreeMap<ReplicaId, oneshot::Receiver<SeededFile>>);
+pub(super) struct Seeding {
+    clones: BTreeMap<ReplicaId, oneshot::Receiver<SeededFile>>,
+    /// The replicas whose first copy is in progress, in pools that share blocks.
+    arriving: BTreeMap<ReplicaId, Option<PendingSharing>>,
+}
 
 impl Seeding {
     /// Stops the clones that are no longer needed.
     pub(super) fn follow(&mut self, replication: &Replication) {
-        self.0
+        self.clones
             .retain(|id, _| replication.replica(*id).is_some_and(|one| !one.is_created));
+        self.arriving
+            .retain(|id, _| replication.replica(*id).is_some());
     }
 
     /// As [`godwit_storage::Storage::check_replica`], but a new replica waits for its seed. Lowers `pause` to the time of the next check.
@@ -47,21 +53,32 @@ impl Seeding {
         pause: &mut Duration,
     ) -> Result<ReplicaAction, ReplicaProblem> {
         let storage = &node.storage;
-        if replica.sync != SyncState::New
-            || !node
-                .log
-                .with_state(|state| shares_blocks(state, node.me, pool.id))
-        {
+        if replica.sync != SyncState::New {
+            if let Some(_pending) = self.arriving.remove(&replica.id) {
+                sharing::start(node, pool, volume.id);
+            }
             return storage.check_replica(pool, volume, replica);
         }
+        let (shares, has_seeds) = node.log.with_state(|state| {
+            let shares = shares_blocks(state, node.me, pool.id);
+            (
+                shares,
+                shares || !usable_seeds(state, volume, node.me, pool).is_empty(),
+            )
+        });
+        if shares {
+            // Other copies may wait for space without a time limit.
+            let pending = replica.replaces.map(|_| storage.expect_sharing());
+            self.arriving.insert(replica.id, pending);
+        }
         // A migration has its own guard.
-        if replica.replaces.is_none() {
+        if shares && replica.replaces.is_none() {
             *pause = SPACE_INTERVAL.min(*pause);
             storage.check_resync_space(pool, volume, replica)?;
         }
         let mut seeded = None;
-        if !replica.is_created && storage.can_seed(pool, volume, replica) {
-            let result = self.0.entry(replica.id).or_insert_with(|| {
+        if has_seeds && !replica.is_created && storage.can_seed(pool, volume, replica) {
+            let result = self.clones.entry(replica.id).or_insert_with(|| {
                 let (sender, receiver) = oneshot::channel();
                 let (node, pool) = (node.clone(), pool.clone());
                 let (volume, replica) = (volume.clone(), replica.clone());
@@ -93,6 +110,22 @@ pub(super) fn bytes_to_yield(
     node.storage.bytes_to_yield(pool, volume)
 }
 
+/// Where blocks cannot be shared, only an image that the node already has is worth copying.
+fn usable_seeds(state: &State, volume: &Volume, node: NodeId, pool: &Pool) -> Vec<Seed> {
+    let all = seeds(state, volume, node, pool.id);
+    if shares_blocks(state, node, pool.id) {
+        return all;
+    }
+    let images = all.into_iter().filter_map(|seed| match seed {
+        Seed::Image { id, .. } => Some(Seed::Image {
+            id,
+            may_fetch: false,
+        }),
+        Seed::Volume(_) => None,
+    });
+    images.collect()
+}
+
 /// Sends a clone of the first seed that works, if any does.
 fn clone_best(
     node: &Replicas,
@@ -112,8 +145,11 @@ fn clone_best(
     let deadline = Instant::now() + limit;
     let eligible = || {
         node.log
-            .with_state(|state| seeds(state, volume, node.me, pool.id))
+            .with_state(|state| usable_seeds(state, volume, node.me, pool))
     };
+    let shares = node
+        .log
+        .with_state(|state| shares_blocks(state, node.me, pool.id));
     // A worker that has lost its replica of the seed meanwhile must not get the later writes.
     let is_still_eligible = |seed| {
         matches!(seed, Seed::Image { .. })
@@ -143,14 +179,17 @@ fn clone_best(
             }
         }
         let should_stop = || result.is_closed() || Instant::now() >= deadline;
-        match node.storage.clone_seed(pool, volume, seed, &should_stop) {
+        match node
+            .storage
+            .clone_seed(pool, volume, (seed, shares), &should_stop)
+        {
             Ok(Some(file)) if is_still_eligible(seed) => {
                 let is_partial = should_stop();
                 tracing::info!(
                     volume = name,
                     ?seed,
                     is_partial,
-                    "a new replica starts with shared blocks"
+                    "a new replica starts with local blocks"
                 );
                 // The replica may have been removed meanwhile.
                 let _ = result.send(file);
