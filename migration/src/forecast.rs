@@ -87,6 +87,15 @@ pub struct PageCost {
     pub wire_bytes: f64,
 }
 
+/// The pages of RAM that equal a block of the guest's disks.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct OnDisk {
+    /// Their number.
+    pub pages: u64,
+    /// How many of them a disk delivers per second.
+    pub rate: f64,
+}
+
 /// The measurements that a forecast is made from.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Measured {
@@ -94,6 +103,8 @@ pub struct Measured {
     pub pages: u64,
     /// Of those, pages that are not zero.
     pub content_pages: u64,
+    /// Of those, pages that the target can read from its disks.
+    pub on_disk: OnDisk,
     /// Time that it takes to find the zero pages.
     pub zero_time: Duration,
     /// Cost of a page that is sent for the first time.
@@ -107,6 +118,9 @@ pub struct Measured {
     /// Blackout of a switch without its last pages.
     pub switch_cost: Duration,
 }
+
+/// The size of the place and the digest of a page on a disk, if it has no neighbor.
+const REFERENCE_BYTES: u64 = 24;
 
 /// A sample with fewer pages than this shows the bytes on the wire for each page, but not the rate.
 const TELLING_PAGES: u64 = 256;
@@ -158,6 +172,7 @@ impl Measured {
         Some(Self {
             pages,
             content_pages,
+            on_disk: OnDisk::default(),
             zero_time: seconds(time.zero * zeros as f64),
             first,
             again,
@@ -261,6 +276,8 @@ pub struct Forecast {
     pub page_wire_bytes: f64,
     /// Measured: bytes on the wire for such a page when it is sent again.
     pub again_wire_bytes: f64,
+    /// The memory that the target would read from its disks, if those are as fast as the source's.
+    pub from_disk_bytes: u64,
     /// The allocated bytes of the local disks that the target lacks.
     pub disk_bytes: u64,
     /// The part of `total` in which those are copied.
@@ -285,6 +302,7 @@ impl Forecast {
             throttle: 0,
             throttle_max: 0,
             troubled: false,
+            from_disk_pages: 0,
             rounds: 0,
         };
         match options.mode {
@@ -304,13 +322,22 @@ struct Play<'a> {
     throttle: u8,
     throttle_max: u8,
     troubled: bool,
+    from_disk_pages: u64,
     rounds: u32,
 }
 
 impl Play<'_> {
     fn rounds(mut self) -> Forecast {
         let measured = self.measured;
-        let mut pages = measured.content_pages;
+        // The link and the disk work at once, until either the pages on the disk or all pages are done.
+        let disk_share =
+            measured.on_disk.rate / (measured.on_disk.rate + measured.first.rate).max(1.0);
+        self.from_disk_pages = measured
+            .on_disk
+            .pages
+            .min((measured.content_pages as f64 * disk_share) as u64);
+        self.wire_bytes = self.from_disk_pages * REFERENCE_BYTES;
+        let mut pages = measured.content_pages - self.from_disk_pages;
         let mut cost = measured.first;
         let mut besides = measured.zero_time;
         loop {
@@ -395,6 +422,7 @@ impl Play<'_> {
             content_pages: self.measured.content_pages,
             page_wire_bytes: self.measured.first.wire_bytes,
             again_wire_bytes: self.measured.again.wire_bytes,
+            from_disk_bytes: self.from_disk_pages * PAGE_BYTES as u64,
             disk_bytes: 0,
             disk_copy: Duration::ZERO,
         }

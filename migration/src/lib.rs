@@ -8,6 +8,7 @@
 //! | [`source`], [`target`] | the two state machines: events and the time in, commands out |
 //! | [`page`] | the page codec: zero runs, deltas, compressed blocks |
 //! | [`driver`] | the drivers, which carry out the commands of the state machines |
+//! | `disk_pages` | pages that the target reads from its own disks instead of the link |
 //! | [`checkpoint`] | the stream of checkpoints to a standby |
 //! | [`fault`] | fault injection at named steps |
 //! | [`transport`] | QUIC between source and target: control, bulk and fault streams |
@@ -19,6 +20,7 @@
 #![forbid(unsafe_code)]
 
 pub mod checkpoint;
+mod disk_pages;
 pub mod driver;
 pub mod fault;
 pub mod forecast;

@@ -4,10 +4,13 @@
 //! Pages are 4 KiB and numbered from the start of RAM with holes left out, so a page number is also
 //! a position in the guest's memory file.
 
+use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 pub use godwit_page_codec::{GuestMemory, PAGE_BYTES, PortError};
 use godwit_proto::codes::CodedError;
+use godwit_proto::migrate::DiskRun;
 
 /// The log of pages that the guest and its devices write.
 pub trait DirtyLog: Send + Sync {
@@ -38,6 +41,21 @@ pub trait DirtyLog: Send + Sync {
     /// When the kernel refuses.
     fn stop(&self) -> Result<(), PortError>;
 }
+
+/// A guest's disks, and hints about which of their blocks are in its memory (MIG-110). A hint may be wrong.
+pub trait GuestDisks: Send + Sync {
+    /// `false` only if there are no hints.
+    fn has_hints(&self) -> bool;
+    /// The hints of `pages` by disk ID, as (page, sector) with rising pages.
+    fn hints(&self, pages: Range<u64>) -> Vec<(String, Vec<(u64, u64)>)>;
+    /// Adds hints, if the guest has this disk.
+    fn add_hints(&self, disk: &str, runs: &[DiskRun]);
+    /// `None` if the guest has no such disk, or it must not be read now.
+    fn reader(&self, disk: &str) -> Option<DiskReader>;
+}
+
+/// Fills a buffer from a byte offset on. A call may never return, so this does not keep the guest or its memory alive.
+pub type DiskReader = Box<dyn Fn(u64, &mut [u8]) -> std::io::Result<()> + Send>;
 
 /// A running guest that can be paused.
 pub trait Pausable: Send + Sync {
@@ -105,7 +123,7 @@ pub trait FollowingMemory: Send + Sync {
         &self,
         pages: &crate::PageSet,
         tell: Box<dyn FnMut(Arrival) + Send>,
-    ) -> Result<std::sync::Arc<dyn ArrivingMemory>, PortError>;
+    ) -> Result<Arc<dyn ArrivingMemory>, PortError>;
 }
 
 /// Memory in post-copy. Callable from several threads at once. A page that is present keeps its

@@ -53,12 +53,14 @@ pub struct BytesByKind {
     pub zstd: u64,
     /// Uncompressed pages.
     pub raw: u64,
+    /// Places and digests of pages that are on a disk.
+    pub references: u64,
 }
 
 impl BytesByKind {
     /// The sum of all kinds.
     pub fn total(&self) -> u64 {
-        self.zero + self.unchanged + self.delta + self.zstd + self.raw
+        self.zero + self.unchanged + self.delta + self.zstd + self.raw + self.references
     }
 
     /// Adds `other`.
@@ -68,6 +70,7 @@ impl BytesByKind {
         self.delta += other.delta;
         self.zstd += other.zstd;
         self.raw += other.raw;
+        self.references += other.references;
     }
 }
 
@@ -112,7 +115,7 @@ pub struct RoundReport {
     /// From its start to its acknowledgement.
     #[serde(rename = "duration_ms", serialize_with = "as_ms")]
     pub duration: Duration,
-    /// Pages sent.
+    /// Pages sent, or read from a disk by the target.
     pub pages: u64,
     /// Bytes sent.
     pub bytes: BytesByKind,
@@ -262,6 +265,8 @@ pub struct Receipt {
     pub rounds_total: u32,
     /// Guest memory, bytes.
     pub memory_bytes: u64,
+    /// The memory that the target read from its disks instead of the link, in bytes.
+    pub from_disk_bytes: u64,
     /// The size of the local disks that were copied for the migration, in bytes.
     pub disk_bytes: u64,
     /// Bytes sent, by kind of page data.

@@ -135,7 +135,14 @@ impl BenchGuest {
             .args(["-nodefaults", "-no-user-config", "-display", "none"])
             .args(["-serial", "stdio", "-no-reboot"])
             .args(["-accel", accelerator])
-            .args(["-cpu", "host,-arch-capabilities"])
+            .args([
+                "-cpu",
+                if accelerator == "tcg" {
+                    "max"
+                } else {
+                    "host,-arch-capabilities"
+                },
+            ])
             .args(["-m", &self.memory_mib.to_string()])
             .args(["-smp", &self.cpus.to_string()])
             .arg("-object")

@@ -54,16 +54,16 @@ pub fn tuning(timeout: Duration) -> Tuning {
     }
 }
 
-/// Offers the VM, and waits until the standby has built it.
+/// Offers the VM, and waits until the standby has built it and accepts it.
 ///
 /// # Errors
 /// The standby's reason for rejecting it, or the link failed.
-pub async fn send_offer(control: &mut Framed, offer: &Offer) -> Result<(), CodedError> {
+pub async fn send_offer(control: &mut Framed, offer: &Offer) -> Result<Accept, CodedError> {
     settle(control).await?;
     to_standby(control, FromSource::Offer(Box::new(offer.clone()))).await?;
     let frame = control.receiver.receive(OFFER_TIMEOUT).await;
     match FromTarget::from_frame(&frame.map_err(|error| link_lost(&error))?) {
-        Ok(FromTarget::Accept(_)) => Ok(()),
+        Ok(FromTarget::Accept(accept)) => Ok(accept),
         Ok(FromTarget::Abort(error)) => Err(error),
         _ => Err(violation("expected a response to the offer")),
     }
@@ -91,7 +91,11 @@ pub async fn answer_offer(
     rejection: Option<CodedError>,
 ) -> Result<(), CodedError> {
     let Some(error) = rejection else {
-        return to_primary(control, FromTarget::Accept(Accept::default())).await;
+        let accept = Accept {
+            reads_disks: true,
+            ..Accept::default()
+        };
+        return to_primary(control, FromTarget::Accept(accept)).await;
     };
     say_goodbye(Side::Target, control, Some(error.clone())).await;
     Err(error)
@@ -182,13 +186,19 @@ async fn say_goodbye(side: Side, control: &mut Framed, error: Option<CodedError>
     }
 }
 
-async fn to_standby(control: &mut Framed, message: FromSource) -> Result<(), CodedError> {
+pub(super) async fn to_standby(
+    control: &mut Framed,
+    message: FromSource,
+) -> Result<(), CodedError> {
     let payload = message.to_payload(VERSIONS.newest());
     let sent = send_message(&mut control.sender, FromSource::FRAME_KIND, payload).await;
     sent.map_err(|error| link_lost(&*error))
 }
 
-async fn to_primary(control: &mut Framed, message: FromTarget) -> Result<(), CodedError> {
+pub(super) async fn to_primary(
+    control: &mut Framed,
+    message: FromTarget,
+) -> Result<(), CodedError> {
     let payload = message.to_payload(VERSIONS.newest());
     let sent = send_message(&mut control.sender, FromTarget::FRAME_KIND, payload).await;
     sent.map_err(|error| link_lost(&*error))

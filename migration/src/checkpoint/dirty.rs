@@ -63,6 +63,11 @@ impl DirtyPages {
         Ok(self.count)
     }
 
+    /// Adds pages that were taken, but not sent.
+    pub(super) fn add(&mut self, pages: &PageSet) {
+        self.pages.union(pages);
+    }
+
     /// Returns the current count.
     pub(super) fn collect(&mut self) -> Result<u64, CodedError> {
         self.log

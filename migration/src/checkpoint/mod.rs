@@ -15,6 +15,7 @@
 
 mod control;
 mod dirty;
+mod disk_requests;
 mod receiver;
 mod sender;
 mod staging;

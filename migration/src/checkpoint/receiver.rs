@@ -8,13 +8,14 @@ use godwit_proto::migrate::Offer;
 
 use super::{
     COMMIT, HEADER_BYTES, MAX_CHECKPOINT_BYTES, PAGES, SEED, STATE_BYTES, STATE_PAGES,
-    parse_header, violation,
+    disk_requests, parse_header, violation,
 };
+use crate::disk_pages::Filler;
 use crate::driver::digest_seed;
 use crate::locked;
 use crate::page::{BatchReader, DigestTable, PAGE_VERSIONS, PageDecoder};
-use crate::ports::{GuestMemory, PAGE_BYTES, PortError};
-use crate::transport::BulkReceiver;
+use crate::ports::{GuestDisks, GuestMemory, PAGE_BYTES, PortError};
+use crate::transport::{BulkReceiver, Framed};
 
 /// The part of the buffer that stays allocated between checkpoints.
 const KEPT_BYTES: usize = 32 << 20;
@@ -25,6 +26,9 @@ pub struct CheckpointReceiver {
     image: Image,
     batches: BatchReader,
     decoder: PageDecoder,
+    digests: Arc<DigestTable>,
+    /// Present in the first round of seeding.
+    filler: Arc<Mutex<Option<Filler>>>,
     is_seeding: bool,
     buffer: Vec<u8>,
     buffered_state_bytes: usize,
@@ -39,22 +43,37 @@ impl CheckpointReceiver {
             memory,
             state: Mutex::new(vec![0; STATE_BYTES]),
         };
+        let digests = Arc::new(DigestTable::new(image.pages(), digest_seed(offer)));
         Self {
             input: Input {
                 bulk,
                 chunk: [Bytes::new()],
             },
             batches: BatchReader::new(PAGE_VERSIONS.newest(), image.pages()),
-            decoder: PageDecoder::new(Arc::new(DigestTable::new(
-                image.pages(),
-                digest_seed(offer),
-            ))),
+            decoder: PageDecoder::new(digests.clone()),
+            digests,
+            filler: Arc::default(),
             image,
             is_seeding: true,
             buffer: Vec::new(),
             buffered_state_bytes: 0,
             state_bytes: 0,
         }
+    }
+
+    /// Reads from `disks` what the primary asks for on `stream`, during the first round. The result must be run as a task.
+    pub fn read_disks(
+        &self,
+        disks: Arc<dyn GuestDisks>,
+        stream: Framed,
+    ) -> impl Future<Output = ()> + use<> {
+        let (answer, answers) = tokio::sync::mpsc::unbounded_channel();
+        let (memory, digests) = (self.image.memory.clone(), self.digests.clone());
+        *locked(&self.filler) = Some(Filler::new(memory, digests, disks, move |found| {
+            drop(answer.send(found));
+        }));
+        let serving = disk_requests::serve(stream, self.filler.clone(), answers);
+        async move { _ = serving.await }
     }
 
     /// Buffers the next checkpoint, and returns the number that it claims. `None` if the stream ends first.
@@ -64,6 +83,9 @@ impl CheckpointReceiver {
     pub async fn receive(&mut self) -> Result<Option<u64>, CodedError> {
         while let Some((kind, length, number)) = self.input.header().await {
             self.is_seeding &= kind == SEED;
+            if !self.is_seeding {
+                *locked(&self.filler) = None;
+            }
             match kind {
                 SEED if !self.is_seeding => return Err(violation("pages outside a checkpoint")),
                 SEED | PAGES if length <= MAX_CHECKPOINT_BYTES - self.buffer.len() => {}
@@ -93,6 +115,10 @@ impl CheckpointReceiver {
             let batch = self.batches.next(&mut rest);
             let batch = batch.map_err(|error| CodedError::from_error(error.code(), &error))?;
             let batch = batch.ok_or_else(|| violation("a batch of pages is truncated"))?;
+            if batch.header.round > 0 && self.is_seeding {
+                // It may have the pages of unanswered requests (MIG-112).
+                *locked(&self.filler) = None;
+            }
             let applied = self.decoder.apply(&batch, &self.image);
             applied.map_err(|error| CodedError::from_error(error.code(), &error))?;
         }
@@ -106,6 +132,12 @@ impl CheckpointReceiver {
     #[must_use]
     pub fn state(&self) -> Vec<u8> {
         locked(&self.image.state)[..self.state_bytes].to_vec()
+    }
+}
+
+impl Drop for CheckpointReceiver {
+    fn drop(&mut self) {
+        *locked(&self.filler) = None;
     }
 }
 

@@ -11,17 +11,18 @@ use tokio::time::timeout;
 
 use super::staging::Staging;
 use super::{
-    COMMIT, DirtyPages, MAX_CHECKPOINT_BYTES, PAGES, SEED, STATE_PAGES, header, link_lost,
-    memory_error,
+    COMMIT, DirtyPages, MAX_CHECKPOINT_BYTES, PAGES, SEED, STATE_PAGES, disk_requests, header,
+    link_lost, memory_error,
 };
 use crate::PageSet;
-use crate::driver::digest_seed;
+use crate::disk_pages::{Input, Referrer, refer};
+use crate::driver::{UnderWay, digest_seed};
 use crate::page::wire::MAX_BLOCK_PAGES;
 use crate::page::{
     CodecChooser, Compression, DEFAULT_COPIES_BYTES, DigestTable, PageEncoder, Run, SentPages,
 };
-use crate::ports::{GuestMemory, PAGE_BYTES};
-use crate::transport::BulkSender;
+use crate::ports::{GuestDisks, GuestMemory, PAGE_BYTES};
+use crate::transport::{BulkSender, Framed};
 
 /// With this many dirty pages, a checkpoint is due: 8 MiB.
 const DUE_PAGES: u64 = 2048;
@@ -113,24 +114,28 @@ impl CheckpointSender {
         }
     }
 
-    /// Copies the memory of the running guest in rounds, until the rest fits a checkpoint.
+    /// Copies the memory of the running guest in rounds, until the rest fits a checkpoint. With `disks` and the fault stream, the
+    /// standby reads what it can from its own disks.
     ///
     /// # Errors
     /// The link or the dirty log failed, or the rounds do not converge.
-    pub fn seed(&mut self) -> Result<(), CodedError> {
-        let writer = &mut self.writer;
+    pub fn seed(&mut self, disks: Option<(Arc<dyn GuestDisks>, Framed)>) -> Result<(), CodedError> {
+        let mut disks = disks.filter(|(disks, _)| disks.has_hints());
         let mut limit = STALL_PAGES;
         for round in 0..MAX_ROUNDS {
+            let writer = &mut self.writer;
             writer.round = round;
             // After two rounds at full speed, the guest may dirty one page for every two that are sent.
             writer.dirty.limit = if round < 2 { u64::MAX } else { limit / 4 };
             let (pages, began) = (writer.dirty.take(&self.hot)?, Instant::now());
-            for runs in segments(pages.runs()) {
-                writer.dirty.limit = writer.dirty.limit.saturating_add(SEGMENT_PAGES / 2);
-                writer.encode(SEED, &*self.memory, runs)?;
+            let mut sent = pages.count();
+            match disks.take() {
+                Some((disks, stream)) => sent -= self.seed_with_disks(pages, disks, stream)?,
+                None => writer.seed(&*self.memory, pages.runs())?,
             }
+            let writer = &mut self.writer;
             writer.flush()?;
-            limit = stall_limit(pages.count(), began).unwrap_or(limit);
+            limit = stall_limit(sent, began).unwrap_or(limit);
             // A guest that was stalled has overshot its limit by what it can write between two polls.
             let enough = if round < 10 { limit } else { STAGING_PAGES };
             if writer.dirty.collect()? <= enough {
@@ -139,6 +144,45 @@ impl CheckpointSender {
             }
         }
         Err(too_fast())
+    }
+
+    /// Shares the first round between the link and the standby's disks. Returns how many pages those have delivered.
+    fn seed_with_disks(
+        &mut self,
+        pages: PageSet,
+        disks: Arc<dyn GuestDisks>,
+        stream: Framed,
+    ) -> Result<u64, CodedError> {
+        let (round, writer, memory) = (UnderWay::of(1, pages), &mut self.writer, &*self.memory);
+        let referrer = Referrer::new(
+            round.clone(),
+            self.memory.clone(),
+            disks,
+            self.digests.clone(),
+        );
+        let (request, requests) = tokio::sync::mpsc::unbounded_channel();
+        let (input, inputs) = std::sync::mpsc::channel();
+        let runtime = writer.bulk.runtime().clone();
+        runtime.spawn(disk_requests::send(stream, requests, input.clone()));
+        let referring =
+            runtime.spawn_blocking(move || refer(referrer, &inputs, |one| drop(request.send(one))));
+        let mut shares =
+            std::iter::repeat_with(|| round.take(memory)).take_while(|runs| !runs.is_empty());
+        let sent = shares.try_for_each(|runs| {
+            let before = writer.encoder.stats();
+            writer.seed(memory, runs.into_iter())?;
+            let added = writer.encoder.stats().since(&before);
+            round.note_content(added.zstd.pages + added.raw.pages);
+            Ok(())
+        });
+        let _ = input.send(Input::LinkFinished);
+        let savings = runtime
+            .block_on(referring)
+            .map_err(|error| memory_error(&error))?;
+        let savings = sent.and(savings.map_err(|error| memory_error(&*error)))?;
+        // They travel with the next round or the first checkpoint, either of which ends the standby's reading.
+        writer.dirty.add(round.queue().left());
+        Ok(savings.found_pages)
     }
 
     /// Whether so many pages are dirty that a checkpoint is due. The guest is only slowed if this is called during every wait.
@@ -248,6 +292,18 @@ impl CheckpointSender {
 }
 
 impl Writer {
+    fn seed(
+        &mut self,
+        memory: &dyn GuestMemory,
+        runs: impl Iterator<Item = Run>,
+    ) -> Result<(), CodedError> {
+        for runs in segments(runs) {
+            self.dirty.limit = self.dirty.limit.saturating_add(SEGMENT_PAGES / 2);
+            self.encode(SEED, memory, runs)?;
+        }
+        Ok(())
+    }
+
     fn encode(
         &mut self,
         kind: u32,

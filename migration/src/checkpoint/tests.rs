@@ -49,7 +49,7 @@ fn a_standby_has_exactly_the_last_whole_checkpoint() {
         assert!(receiver.state() == state);
     };
     ram.write(3, &[9]).unwrap();
-    sender.seed().unwrap();
+    sender.seed(None).unwrap();
 
     let mut state = noise(20_000);
     for number in 1..=5 {

@@ -13,12 +13,19 @@ use crate::ports::Pausable;
 const DISK_TIMEOUT: Duration = Duration::from_secs(30);
 const DISK_POLL: Duration = Duration::from_millis(1);
 
-/// The disks come first, because a replica that fails can no longer be dropped once the window is open.
+/// The disks come before the window, because a replica that fails can no longer be dropped once that is open.
 pub(super) async fn pass(
+    sending_hints: Option<impl Future<Output = ()>>,
     guest: Arc<dyn Pausable>,
-    mut window: Window,
+    window: Option<Window>,
     downtime_limit: Duration,
 ) -> Result<(), CodedError> {
+    if let Some(sending) = sending_hints {
+        sending.await;
+    }
+    let Some(mut window) = window else {
+        return Ok(());
+    };
     // The rest is for the last pages, which share the link.
     let (budget, began) = (downtime_limit / 4, Instant::now());
     loop {

@@ -113,14 +113,14 @@ impl MeasuredLog {
         }
         let (pages, duration) = (sent.pages(), sent.took());
         sent.note_dirty(written.count());
-        let mut pending = sent.left();
+        let mut pending = sent.queue().left().clone();
         // What was written is sent in the next round in any case. If the guest writes faster than the link carries, it will
         // by then have changed again, and sending it now too would be in vain.
         if written.count() > sent.content_pages() {
             let mut again = written.clone();
             again.subtract(&pending);
             if (self.goes_whole_again)(&again) {
-                sent.leave_out(written);
+                sent.queue().leave_out(written);
             }
         }
         pending.union(written);
@@ -181,7 +181,7 @@ mod tests {
         let so_far = log.look(&sent).unwrap();
         assert_eq!((so_far.round, so_far.written_pages), (3, 2));
         assert_eq!(so_far.pending_pages, 100, "nothing was sent yet");
-        let left = sent.left();
+        let left = sent.queue().left().clone();
         assert_eq!(
             left.count(),
             98,

@@ -14,6 +14,7 @@
 #![allow(clippy::disallowed_methods)] // an edge: the drivers read the clock for the machines
 
 mod blocking;
+mod disk_requests;
 mod endpoints;
 mod fault_around;
 mod fault_stream;
@@ -22,10 +23,12 @@ mod handover_gate;
 mod hello;
 mod measuring;
 mod pages;
+mod queue;
 mod rounds;
 mod sender;
 mod source;
 mod source_inbox;
+mod source_parameters;
 mod target;
 mod target_inbox;
 mod untouched;
@@ -33,7 +36,9 @@ mod verify;
 mod worker_scaling;
 
 pub use hello::settle;
-pub use source::{Controls, Reconnect, SourceGuest, Window, forecast, migrate};
+pub(crate) use rounds::UnderWay;
+pub use source::{forecast, migrate};
+pub use source_parameters::{Controls, Reconnect, SourceGuest, Window};
 pub use target::{FirstFrame, Prepared, TargetHost, Watched, receive};
 
 use godwit_proto::frame::FrameKind;

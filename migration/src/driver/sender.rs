@@ -353,6 +353,7 @@ pub(super) fn bytes_by_kind(stats: &PageStats) -> BytesByKind {
         delta: stats.delta.bytes,
         zstd: stats.zstd.bytes,
         raw: stats.raw.bytes,
+        references: 0,
     }
 }
 

@@ -6,16 +6,18 @@ use std::time::{Duration, Instant};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::frame::FrameKind;
 use godwit_proto::migrate::{FromSource, FromTarget, Offer, PageRun, VERSIONS};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{Instant as TokioInstant, sleep_until, timeout};
 
+use super::disk_requests::DiskRequests;
 use super::endpoints::Endpoints;
 use super::fault_stream::FaultStream;
 use super::hello::settle;
 use super::measuring::MeasuredLog;
 use super::rounds::Rounds;
 use super::source_inbox::{Happening, from_target, listen};
+use super::source_parameters::{Controls, Reconnect, SourceGuest, Window};
 use super::untouched::{hole_at, leave_out_untouched, pages_to_sample};
 use super::{
     MAX_HEARD, UNHURRIED_ROUND, digest_seed, first_frame, handover_gate, prefault_heap,
@@ -27,57 +29,11 @@ use crate::forecast::Forecast;
 use crate::locked;
 use crate::options::Options;
 use crate::page::{CodecChooser, DEFAULT_COPIES_BYTES, DigestTable, SentPages};
-use crate::ports::{DirtyLog, GuestMemory, Pausable, PortError, Threads};
+use crate::ports::{GuestMemory, PortError};
 use crate::report::{Outcome, Progress, Receipt};
-use crate::source::{Command, Event, Request, RoundKind, Source, Step};
+use crate::source::{Command, Event, Request, RoundKind, Source, Step, SurveyScope};
 use crate::throttle::Shares;
-use crate::transport::{
-    Addresses, CloseCode, Dialer, FrameReceiver, FrameSender, Peer, SourceLink,
-};
-
-/// Throttles the vCPUs by these percentages of their time.
-type SlowVcpus = dyn Fn(&[u8]) -> Result<(), PortError> + Send + Sync;
-
-/// The guest to migrate.
-#[derive(Clone)]
-pub struct SourceGuest {
-    /// The guest's memory.
-    pub memory: Arc<dyn GuestMemory>,
-    /// The dirty log.
-    pub log: Arc<dyn DirtyLog>,
-    /// The guest's vCPUs and devices.
-    pub guest: Arc<dyn Pausable>,
-    /// Digests of the pages that the target had when the guest came from there, if the offer names
-    /// that copy.
-    pub had: Option<Arc<DigestTable>>,
-    /// The threads that the migration runs on.
-    pub threads: Arc<dyn Threads>,
-    /// The number of vCPUs.
-    pub vcpus: usize,
-    /// Throttles the vCPUs by these percentages of their time, in order of their numbers.
-    pub throttle: Arc<SlowVcpus>,
-}
-
-/// How the caller watches and cancels a migration.
-pub struct Controls {
-    /// Set to `true` to cancel.
-    pub cancel: watch::Receiver<bool>,
-    /// Receives the progress, some times a second.
-    pub progress: watch::Sender<Option<Progress>>,
-    /// The faults to inject.
-    pub faults: Faults,
-    /// Holds the handover back until the caller allows it; `None` allows it at any time.
-    pub window: Option<Window>,
-}
-
-/// How the source asks whether the guest may be handed over.
-#[derive(Clone)]
-pub struct Window {
-    /// The source sets this to `true` when it is ready to hand the guest over.
-    pub asked: watch::Sender<bool>,
-    /// The caller sets this to `true` when the guest may be handed over.
-    pub opened: watch::Receiver<bool>,
-}
+use crate::transport::{CloseCode, FrameReceiver, FrameSender, Peer, SourceLink};
 
 /// How long the target has to receive the last messages.
 const LAST_WORDS: Duration = Duration::from_millis(500);
@@ -87,15 +43,6 @@ const FAREWELL: Duration = Duration::from_secs(5);
 
 /// How often progress is reported.
 const PROGRESS_EVERY: Duration = Duration::from_millis(200);
-
-/// What is needed to dial the target again after the link was cut.
-#[derive(Clone)]
-pub struct Reconnect {
-    /// The dialer that made the first link.
-    pub dialer: Arc<Dialer>,
-    /// The addresses of the target.
-    pub addresses: Addresses,
-}
 
 /// Pause between two attempts to reach the target.
 const REDIAL_PAUSE: Duration = Duration::from_millis(250);
@@ -118,9 +65,20 @@ pub async fn forecast(
 ) -> Result<Forecast, Vec<CodedError>> {
     let begin = Instant::now();
     let ram_pages = guest.memory.ram_pages();
+    let (memory, disks, seed) = (
+        guest.memory.clone(),
+        guest.disks.clone(),
+        digest_seed(&offer),
+    );
+    let on_disk = spawn_blocking(move || crate::disk_pages::estimate(&*memory, &disks, seed)).await;
+    let scope = SurveyScope {
+        watch,
+        ram_pages,
+        on_disk: on_disk.unwrap_or_default(),
+    };
     let mut driver = Driver::new(link, reconnect, guest, &offer, &options, &mut controls);
     driver.first_pages = pages_to_sample;
-    let (mut machine, commands) = Source::survey(offer, options, watch, ram_pages, begin.elapsed());
+    let (mut machine, commands) = Source::survey(offer, options, scope, begin.elapsed());
     driver.carry_out(commands).await;
     driver.run(&mut machine, begin, &mut controls).await;
     if machine.forecast().is_some() {
@@ -165,6 +123,10 @@ pub async fn migrate(
             receipt.note_first_frame(after_resume);
         }
     }
+    receipt.bytes.references += driver
+        .disk_requests
+        .as_ref()
+        .map_or(0, DiskRequests::hint_bytes);
     let peer = driver.live.as_ref().map(|live| &live.peer);
     driver.endpoints.note_in(&mut receipt, peer);
     driver.end().await;
@@ -229,6 +191,8 @@ struct Driver {
     window: Option<Window>,
     downtime_limit: Duration,
     urgent: bool,
+    /// `Some` if the guest has hints, and the target can use them.
+    disk_requests: Option<DiskRequests>,
 }
 
 impl Driver {
@@ -251,6 +215,7 @@ impl Driver {
         let mut driver = Self {
             pages: offer.pages,
             urgent: offer.urgent,
+            disk_requests: None,
             log: MeasuredLog::new(guest.log.clone(), offer.pages, estimate),
             sent,
             first_pages: |memory| memory.populated(),
@@ -303,7 +268,7 @@ impl Driver {
                     continue;
                 }
             };
-            if let Some(event) = self.take(happening) {
+            if let Some(event) = self.take(happening).await {
                 let commands = machine.handle(event, begin.elapsed());
                 self.carry_out(commands).await;
             }
@@ -329,7 +294,7 @@ impl Driver {
     }
 
     /// Converts a happening into the event for the machine, if there is one.
-    fn take(&mut self, happening: Happening) -> Option<Event> {
+    async fn take(&mut self, happening: Happening) -> Option<Event> {
         match happening {
             Happening::Event(event) => {
                 if let (Event::RoundSent(_), Some(live)) = (&event, &mut self.live) {
@@ -344,12 +309,24 @@ impl Driver {
                 Some(event)
             }
             Happening::FromLink(number, event) if number == self.number && self.live.is_some() => {
-                if let Event::Control(FromTarget::Accept(accept)) = &event
-                    && !accept.retained
+                if let Event::Control(FromTarget::Accept(accept)) = &event {
+                    if !accept.retained {
+                        self.sent.digests().forget(0, self.pages);
+                    }
+                    self.disk_requests =
+                        DiskRequests::new(&self.guest, &self.sender).filter(|_| accept.reads_disks);
+                }
+                if let Some(requests) = &self.disk_requests
+                    && let Event::Control(FromTarget::DiskPagesFound(answer)) = event
                 {
-                    self.sent.digests().forget(0, self.pages);
+                    requests.answer(answer);
+                    return None;
                 }
                 Some(event)
+            }
+            Happening::DiskPages(request) => {
+                self.say(&FromSource::DiskPages(request)).await;
+                None
             }
             Happening::FromLink(..) => None,
             Happening::Link(link) => {
@@ -424,6 +401,7 @@ impl Driver {
 
     /// Ends the link and all tasks.
     async fn end(mut self) {
+        self.disk_requests = None;
         if let Some(redialling) = self.redialling.take() {
             redialling.abort();
         }
@@ -530,12 +508,21 @@ impl Driver {
     }
 
     /// Asks whether the guest may be handed over. The machine's deadline bounds the wait.
-    fn open_window(&self) {
-        let Some(window) = &self.window else {
+    fn open_window(&mut self) {
+        let hints = self
+            .disk_requests
+            .as_mut()
+            .filter(|_| !self.urgent)
+            .map(DiskRequests::send_hints);
+        if hints.is_none() && self.window.is_none() {
             return self.tell(Event::WindowOpened);
-        };
-        let guest = self.guest.guest.clone();
-        let gate = handover_gate::pass(guest, window.clone(), self.downtime_limit);
+        }
+        let (guest, window, limit) = (
+            self.guest.guest.clone(),
+            self.window.clone(),
+            self.downtime_limit,
+        );
+        let gate = handover_gate::pass(hints, guest, window, limit);
         self.await_step(Step::OpenWindow, gate, |()| Event::WindowOpened);
     }
 
@@ -582,6 +569,13 @@ impl Driver {
             self.log.round_begins();
         }
         let sending = live.rounds.send(round, pages, within);
+        if let (RoundKind::Copy, 1) = (kind, round)
+            && let (Some(requests), Some(round)) =
+                (&mut self.disk_requests, live.rounds.under_way())
+        {
+            let sending = requests.share(round, self.sent.digests().clone(), sending);
+            return self.await_step(Step::SendRound, sending, Event::RoundSent);
+        }
         self.await_step(Step::SendRound, sending, Event::RoundSent);
     }
 

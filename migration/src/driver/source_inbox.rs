@@ -2,7 +2,7 @@
 
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::frame::Frame;
-use godwit_proto::migrate::FromTarget;
+use godwit_proto::migrate::{DiskPages, FromTarget};
 use tokio::sync::mpsc;
 
 use crate::source::Event;
@@ -15,6 +15,8 @@ pub(super) enum Happening {
     FromLink(u64, Event),
     /// [`Command::Redial`](crate::source::Command::Redial) is done.
     Link(Box<SourceLink>),
+    /// A request to send to the target.
+    DiskPages(Box<DiskPages>),
 }
 
 /// Turns the messages of the target into events, until the link ends.

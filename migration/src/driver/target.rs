@@ -16,9 +16,12 @@ use super::pages::{Destination, Reader};
 use super::target_inbox::{Events, Happening, Told, await_again, hearing, listen};
 use super::{UNHURRIED_ROUND, digest_seed, prefault_heap, send_message, verify};
 use crate::PageSet;
+use crate::disk_pages::Filler;
 use crate::fault::Faults;
 use crate::page::DigestTable;
-use crate::ports::{Arrival, FollowingMemory, GuestMemory, Pausable, PortError, Threads};
+use crate::ports::{
+    Arrival, FollowingMemory, GuestDisks, GuestMemory, Pausable, PortError, Threads,
+};
 use crate::target::{Command, Event, Limits, Outcome, Step, Target};
 use crate::transport::{
     BulkReceiver, CloseCode, FrameReceiver, FrameSender, Peer, Receiver, TargetLink,
@@ -29,6 +32,8 @@ use crate::transport::{
 pub struct Prepared {
     /// The guest's memory: all zero, or as it was at the end of the migration that the offer names.
     pub memory: Arc<dyn GuestMemory>,
+    /// The guest's disks.
+    pub disks: Arc<dyn GuestDisks>,
     /// Whether the memory was retained from that migration.
     pub retained: bool,
     /// The guest's vCPUs and devices.
@@ -111,6 +116,7 @@ pub async fn receive(
         said: begin,
         readers: JoinSet::new(),
         prepared: None,
+        filler: None,
         announcing: None,
         resumed: begin,
         first_frame: None,
@@ -207,6 +213,8 @@ struct Driver {
     said: Instant,
     readers: JoinSet<()>,
     prepared: Option<(Prepared, Destination)>,
+    /// From the acceptance until the switchover.
+    filler: Option<Filler>,
     announcing: Option<JoinHandle<FirstFrame>>,
     /// When the guest was resumed.
     resumed: Instant,
@@ -248,12 +256,35 @@ impl Driver {
                 self.disconnect();
                 Event::LinkLost
             }
+            Happening::FromLink(_, Event::Control(FromSource::DiskPages(request)))
+                if let Some(filler) = &mut self.filler =>
+            {
+                match filler.serve(*request) {
+                    Ok(()) => return,
+                    Err(error) => Event::Malformed(error),
+                }
+            }
             Happening::FromLink(_, event) => event,
+            Happening::DiskPagesFound(answer) if self.filler.is_some() => {
+                return self.say(&FromTarget::DiskPagesFound(answer)).await;
+            }
+            Happening::DiskPagesFound(_) => return,
             Happening::Prepared(prepared, destination) => {
                 let accept = Accept {
                     post_copy: prepared.following.is_some(),
                     retained: prepared.retained,
+                    reads_disks: true,
                 };
+                let sender = self.sender.clone();
+                let answer =
+                    move |found| drop(sender.send(Happening::DiskPagesFound(Box::new(found))));
+                let (memory, disks) = (prepared.memory.clone(), prepared.disks.clone());
+                self.filler = Some(Filler::new(
+                    memory,
+                    destination.digests.clone(),
+                    disks,
+                    answer,
+                ));
                 self.prepared = Some((prepared, destination));
                 self.read_pages();
                 Event::Prepared(accept)
@@ -280,6 +311,14 @@ impl Driver {
             && let Some(live) = &self.live
         {
             live.peer.end_pre_copy();
+        }
+        match event {
+            // The pages of unanswered requests may follow (MIG-112).
+            Event::Control(FromSource::RoundEnd { .. } | FromSource::Stale { .. }) => {
+                self.filler.iter_mut().for_each(Filler::close);
+            }
+            Event::Control(FromSource::Switch { .. }) => self.filler = None,
+            _ => {}
         }
         self.share_processors(&event);
         self.carry_out(machine.handle(event, now)).await;
@@ -335,7 +374,7 @@ impl Driver {
                     self.announcing = Some(spawn_blocking(move || host.announce()));
                 }
                 Command::Discard => {
-                    self.prepared = None;
+                    (self.prepared, self.filler) = (None, None);
                     // Wait, so that the guest's locks are free before the outcome is reported.
                     self.with_host(<dyn TargetHost>::discard).await;
                 }
@@ -353,7 +392,7 @@ impl Driver {
                         self.with_host(move |host| host.memory_lost(&error)).await;
                     }
                     // From here on only the host holds the guest.
-                    self.prepared = None;
+                    (self.prepared, self.filler) = (None, None);
                     self.outcome = Some(outcome);
                 }
                 Command::CheckDigests(digests) => {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use std::vec::Drain;
 
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::migrate::FromSource;
+use godwit_proto::migrate::{DiskPagesFound, FromSource};
 use tokio::sync::{Notify, mpsc, oneshot};
 
 use super::MAX_HEARD;
@@ -35,6 +35,8 @@ pub(super) enum Happening {
     FromLink(u64, Event),
     /// [`Command::Prepare`] is done; the destination is where the guest's pages go.
     Prepared(Prepared, Destination),
+    /// An answer to send to the source.
+    DiskPagesFound(Box<DiskPagesFound>),
     /// The disks have caught up with this round, which can now be acknowledged.
     Flushed(u32),
     /// The source closed the link of this number, because it needs nothing more from the target.
@@ -142,7 +144,9 @@ impl Events {
     /// Reports an event of the control stream, after the batches that were applied before it.
     fn tell_of_control(&self, event: Event) {
         let mut held = locked(&self.told.backlog.held);
-        self.release(held.control(&event, Instant::now()));
+        if !matches!(event, Event::Control(FromSource::DiskPages(_))) {
+            self.release(held.control(&event, Instant::now()));
+        }
         self.tell(Happening::FromLink(self.number, event));
     }
 

@@ -282,7 +282,9 @@ fn said_by_source(message: &FromSource) -> Option<Step> {
         FromSource::PushDone => Step::SendPushDone,
         FromSource::Recover { .. } => Step::SendRecover,
         FromSource::Abort(_) => Step::SourceAbort,
-        FromSource::Ping { .. } | FromSource::Pong { .. } => return None,
+        FromSource::Ping { .. } | FromSource::Pong { .. } | FromSource::DiskPages(_) => {
+            return None;
+        }
     })
 }
 
@@ -339,6 +341,8 @@ fn said_by_target(message: &FromTarget) -> Option<Step> {
         FromTarget::Cancel => Step::SendCancel,
         // The driver sends it, not the machine.
         FromTarget::FirstFrame { .. } => return None,
-        FromTarget::Ping { .. } | FromTarget::Pong { .. } => return None,
+        FromTarget::Ping { .. } | FromTarget::Pong { .. } | FromTarget::DiskPagesFound(_) => {
+            return None;
+        }
     })
 }

@@ -33,6 +33,13 @@ impl fmt::Display for Forecast {
         }
         let content = self.content_pages.saturating_mul(PAGE_BYTES as u64);
         writeln!(f, "memory     {} non-zero", Bytes(content))?;
+        if self.from_disk_bytes > 0 {
+            let saved = Bytes(self.from_disk_bytes);
+            writeln!(
+                f,
+                "from disk  {saved}, if the target's disks are as fast as the source's"
+            )?;
+        }
         writeln!(
             f,
             "per page   {} on the wire, {} when resent",

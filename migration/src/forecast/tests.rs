@@ -16,6 +16,7 @@ fn measured(rate: u64, hot: u64) -> Measured {
     Measured {
         pages: 262_144,
         content_pages: 262_144,
+        on_disk: OnDisk::default(),
         zero_time: Duration::ZERO,
         first: cost,
         again: cost,
@@ -183,4 +184,32 @@ fn the_curve_goes_on_as_it_ended_and_never_past_all_pages() {
     assert_eq!(curve.within(Duration::from_secs(4), 1000), 160);
     assert_eq!(curve.within(Duration::from_secs(400), 1000), 1000);
     assert_eq!(DirtyCurve::default().within(Duration::MAX, 7), 0);
+}
+
+#[test]
+fn a_disk_shortens_the_first_round_by_its_speed_and_no_more_than_its_pages() {
+    let idle = measured(0, 0);
+    let without = Forecast::of(&idle, &Options::default());
+    for (share, speed, expected) in [(1.0, 1.0, 0.5), (1.0, 0.0, 1.0), (0.25, 100.0, 0.75)] {
+        let on_disk = OnDisk {
+            pages: (idle.pages as f64 * share) as u64,
+            rate: idle.first.rate * speed,
+        };
+        let with = Forecast::of(
+            &Measured {
+                on_disk,
+                ..idle.clone()
+            },
+            &Options::default(),
+        );
+        let time = with.total.div_duration_f64(without.total);
+        let bytes = with.wire_bytes as f64 / without.wire_bytes as f64;
+        let sent = 1.0 - with.from_disk_bytes as f64 / (idle.pages * 4096) as f64;
+        assert!(
+            [time, bytes, sent]
+                .iter()
+                .all(|ratio| (ratio - expected).abs() < 0.02),
+            "{with:?}"
+        );
+    }
 }

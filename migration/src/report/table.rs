@@ -58,6 +58,13 @@ impl fmt::Display for Receipt {
             Bytes(self.bytes.zstd),
             Bytes(self.bytes.raw),
         )?;
+        if self.bytes.references > 0 {
+            let (saved, sent) = (Bytes(self.from_disk_bytes), Bytes(self.bytes.references));
+            writeln!(
+                f,
+                "from disk  {saved} of memory read by the target, for {sent} of references"
+            )?;
+        }
         for endpoint in &self.endpoints {
             let sent = Bytes(endpoint.sent_bytes);
             writeln!(f, "path       {sent} sent to {}", endpoint.address)?;

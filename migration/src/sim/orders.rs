@@ -79,6 +79,7 @@ fn any_from_target(random: &mut Random) -> FromTarget {
         0 => FromTarget::Accept(Accept {
             retained: random.below(2) == 0,
             post_copy: random.below(4) > 0,
+            reads_disks: true,
         }),
         1 => FromTarget::Refuse(vec![error(); random.below(3) as usize]),
         11 => FromTarget::GaveUp,
@@ -170,6 +171,7 @@ fn source_answer(command: &source::Command, random: &mut Random) -> Vec<source::
             batches: vec![1, 1],
             pages: pages.count(),
             content_pages: pages.count(),
+            from_disk_pages: 0,
             bytes: BytesByKind {
                 raw: pages.count() * 4096,
                 ..BytesByKind::default()

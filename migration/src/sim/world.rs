@@ -115,7 +115,14 @@ impl World {
         };
         let ram_pages = PAGES - setup.disk_pages;
         let (source, commands) = match setup.survey {
-            Some(watch) => Source::survey(offer, options, watch, ram_pages, Duration::ZERO),
+            Some(watch) => {
+                let scope = source::SurveyScope {
+                    watch,
+                    ram_pages,
+                    ..Default::default()
+                };
+                Source::survey(offer, options, scope, Duration::ZERO)
+            }
             None => Source::start(offer, options, request, Duration::ZERO),
         };
         let local = setup.mode == Mode::Local;

@@ -9,6 +9,7 @@ use godwit_proto::migrate::{FromSource, FromTarget, PageRun, RunDigest};
 #[cfg(doc)]
 use super::Source;
 use crate::PageSet;
+use crate::forecast::OnDisk;
 use crate::report::{BytesByKind, Outcome};
 
 /// An event that the driver reports to the machine.
@@ -101,9 +102,11 @@ pub struct RoundSent {
     pub pages: u64,
     /// Of those, pages that were neither zero nor unchanged.
     pub content_pages: u64,
+    /// Further pages, which the target has read from its disks.
+    pub from_disk_pages: u64,
     /// Bytes sent.
     pub bytes: BytesByKind,
-    /// Pages that were left out because time ran out; `None` if all were sent.
+    /// Pages that were left out because time ran out, or a disk was too slow; `None` if all were sent.
     pub left: Option<PageSet>,
 }
 
@@ -202,4 +205,15 @@ pub struct Request {
     pub asked_by: String,
     /// The reason for it.
     pub why: String,
+}
+
+/// What a forecast measures.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct SurveyScope {
+    /// How long the guest is watched.
+    pub watch: Duration,
+    /// Its pages of RAM. Those after them belong to disks.
+    pub ram_pages: u64,
+    /// The part of RAM that is also on its disks.
+    pub on_disk: OnDisk,
 }

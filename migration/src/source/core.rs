@@ -8,7 +8,7 @@ use godwit_proto::migrate::{
     FromSource, MAX_RUNS, Mode, Offer, PageRun, ResumeTimes, RoundTotals, TimeoutAction,
 };
 
-use super::api::{Command, Request, RoundKind, RoundSent, RoundSoFar, Step};
+use super::api::{Command, Request, RoundKind, RoundSent, RoundSoFar, Step, SurveyScope};
 use super::state_machine::Phase;
 use crate::PageSet;
 use crate::forecast::Forecast;
@@ -65,8 +65,8 @@ pub(super) struct Core {
     pub(super) progress: Progress,
     pub(super) requested_pages: u64,
     pub(super) recoveries: u32,
-    /// `Some` for a forecast: how long the guest is watched, and its pages of RAM.
-    pub(super) survey: Option<(Duration, u64)>,
+    /// `Some` for a forecast.
+    pub(super) survey: Option<SurveyScope>,
     pub(super) forecast: Option<Forecast>,
     /// Whether the target can run the guest before its memory is there.
     pub(super) post_copy: bool,
@@ -75,6 +75,7 @@ pub(super) struct Core {
     phases: Vec<PhaseTime>,
     rounds: Vec<RoundReport>,
     bytes: BytesByKind,
+    from_disk_pages: u64,
     throttle_max: u8,
     outcome: Option<Outcome>,
 }
@@ -108,6 +109,7 @@ impl Core {
             phases: Vec::new(),
             rounds: Vec::new(),
             bytes: BytesByKind::default(),
+            from_disk_pages: 0,
             throttle_max: 0,
             outcome: None,
         }
@@ -309,6 +311,7 @@ impl Core {
     /// All batches of a round were sent: tells the target how many to expect.
     pub(super) fn round_sent(&mut self, sent: &RoundSent) {
         self.add_bytes(&sent.bytes);
+        self.from_disk_pages += sent.from_disk_pages;
         self.progress.remaining_pages = sent.left.as_ref().map_or(0, PageSet::count);
         self.send(FromSource::RoundEnd {
             round: sent.round,
@@ -381,6 +384,7 @@ impl Core {
             rounds: self.rounds.clone(),
             rounds_total: self.rounds.last().map_or(0, |last| last.round),
             memory_bytes: self.offer.pages.saturating_mul(PAGE_BYTES as u64),
+            from_disk_bytes: self.from_disk_pages * PAGE_BYTES as u64,
             disk_bytes: 0,
             bytes: self.bytes,
             // The driver fills this in.

@@ -9,6 +9,6 @@ mod state_machine;
 mod survey;
 mod switch;
 
-pub use api::{Command, Event, Request, RoundKind, RoundSent, RoundSoFar, Step};
+pub use api::{Command, Event, Request, RoundKind, RoundSent, RoundSoFar, Step, SurveyScope};
 pub use push::{MAX_HOLE_PAGES, MAX_REQUEST_PAGES, PUSH_PAGES, PushPlan};
 pub use state_machine::Source;

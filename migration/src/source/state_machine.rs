@@ -30,13 +30,13 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::migrate::{FromSource, FromTarget, MAX_REASONS, Mode, Offer, SwitchKind};
 
 use super::after::After;
-use super::api::{Command, Event, Request, RoundKind, RoundSent, Step};
+use super::api::{Command, Event, Request, RoundKind, RoundSent, Step, SurveyScope};
 use super::core::Core;
 use super::stale::GivingUp;
 use super::survey::Survey;
 use super::switch::Switching;
 use crate::fault::Side;
-use crate::forecast::Forecast;
+use crate::forecast::{Forecast, OnDisk};
 use crate::options::Options;
 use crate::policy::{Decision, RoundFacts};
 use crate::report::{Outcome, Phase as Shown, Progress, Receipt, RoundReport};
@@ -124,18 +124,17 @@ impl Source {
         (source, vec![Command::SendControl(hello)])
     }
 
-    /// As [`Source::start`], but only to forecast the migration: the source watches the guest for `watch`
+    /// As [`Source::start`], but only to forecast the migration: the source watches the guest
     /// and sends samples of its memory; the guest stays. On success this ends with
-    /// [`ErrorCode::OnlyForecast`], and [`Source::forecast`] returns the result. Pages after `ram_pages` belong to disks.
+    /// [`ErrorCode::OnlyForecast`], and [`Source::forecast`] returns the result.
     pub fn survey(
         offer: Offer,
         options: Options,
-        watch: Duration,
-        ram_pages: u64,
+        scope: SurveyScope,
         now: Duration,
     ) -> (Self, Vec<Command>) {
         let (mut source, commands) = Self::start(offer, options, Request::default(), now);
-        source.core.survey = Some((watch, ram_pages));
+        source.core.survey = Some(scope);
         (source, commands)
     }
 
@@ -279,8 +278,11 @@ fn offering(deadline: Duration, event: Event, core: &mut Core) -> Phase {
                 );
             }
             core.post_copy = accept.post_copy;
-            if let Some((watch, ram_pages)) = core.survey {
-                return Survey::begin(watch, ram_pages, core);
+            if let Some(mut scope) = core.survey {
+                if !accept.reads_disks {
+                    scope.on_disk = OnDisk::default();
+                }
+                return Survey::begin(scope, core);
             }
             match core.offer.mode {
                 Mode::PreCopy | Mode::Hybrid => {
@@ -394,7 +396,7 @@ impl Copying {
             round: sent.round,
             began: began - core.began,
             duration: facts.duration,
-            pages: sent.pages,
+            pages: sent.pages + sent.from_disk_pages,
             bytes: sent.bytes,
             dirty_pages: facts.dirty_pages,
             dirty_rate: choice.outlook.dirty_rate,

@@ -19,11 +19,11 @@ use std::time::Duration;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::migrate::FromTarget;
 
-use super::api::{Command, Event, RoundKind, RoundSent};
+use super::api::{Command, Event, RoundKind, RoundSent, SurveyScope};
 use super::core::Core;
 use super::state_machine::Phase;
 use crate::PageSet;
-use crate::forecast::{DirtyCurve, Forecast, Measured, Sample};
+use crate::forecast::{DirtyCurve, Forecast, Measured, OnDisk, Sample};
 use crate::report::Phase as Shown;
 
 /// Pages that are taken from one place: the most that a compressed block holds.
@@ -48,6 +48,7 @@ pub(super) struct Survey {
     began: Duration,
     sending: Sending,
     ram_pages: u64,
+    on_disk: OnDisk,
     /// What is being sampled.
     places: Places,
     /// The places of RAM, while the disks are being sampled.
@@ -99,7 +100,12 @@ impl Sent {
 
 impl Survey {
     /// Starts the dirty log of a guest that the target has accepted.
-    pub(super) fn begin(watch: Duration, ram_pages: u64, core: &mut Core) -> Phase {
+    pub(super) fn begin(scope: SurveyScope, core: &mut Core) -> Phase {
+        let SurveyScope {
+            watch,
+            ram_pages,
+            on_disk,
+        } = scope;
         core.dirty_log = true;
         core.out.push(Command::StartDirtyLog);
         core.shown(Shown::Forecasting, core.now);
@@ -110,6 +116,7 @@ impl Survey {
             sending: Sending::NotYet,
             places: Places::of(&PageSet::empty(pages)),
             ram_pages,
+            on_disk,
             ram_places: None,
             disks: None,
             sampled: PageSet::empty(pages),
@@ -312,6 +319,7 @@ impl Survey {
         let measured = Measured {
             // The guest can write to holes as well.
             pages: self.ram_pages,
+            on_disk: self.on_disk,
             dirty: self.curve,
             switch_cost,
             ..measured

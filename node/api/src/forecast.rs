@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use godwit_control_plane::plan::rebalance::CopyRates;
 use godwit_control_plane::state::State;
-use godwit_migration::forecast::{DirtyCurve, Forecast, Measured, PageCost, disk_copy_time};
+use godwit_migration::forecast::{
+    DirtyCurve, Forecast, Measured, OnDisk, PageCost, disk_copy_time,
+};
 use godwit_migration::options::Options;
 use godwit_proto::api::MoveForecast;
 use godwit_proto::cluster::{Migration, MigrationPhase};
@@ -124,6 +126,7 @@ impl PastMoves {
         let measured = Measured {
             pages,
             content_pages: pages,
+            on_disk: OnDisk::default(),
             zero_time: Duration::ZERO,
             first: cost,
             again: cost,

@@ -345,6 +345,12 @@ impl Canary {
                 let what = "has a disk that is behind or ahead of its memory";
                 found.or_else(|| (wrong > 0).then(|| (Check::DurableWrites, what.into())))
             }
+            "cache" => (field("wrong")? > 0).then(|| {
+                (
+                    Check::Memory,
+                    "found that its page cache has changed".into(),
+                )
+            }),
             "added-memory" => {
                 let wrong = field("wrong")?;
                 let what = format!("found {wrong} corrupted pages in added memory");
@@ -496,6 +502,7 @@ mod tests {
     fn what_a_running_canary_finds_is_a_violation() {
         let found = |line: String| judged(&[(1, line)]);
         assert_eq!(found("check id=0 wrong=2".into()), [Check::Memory]);
+        assert_eq!(found("cache passes=2 wrong=1".into()), [Check::Memory]);
         let with = |from, to| found(flushed(9).replace(from, to));
         assert_eq!(with("lost=0", "lost=1"), [Check::DurableWrites]);
         assert_eq!(with("foreign=0", "foreign=1"), [Check::SingleInstance]);

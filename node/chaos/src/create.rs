@@ -30,6 +30,11 @@ const SMALL_MEMORY_LOAD: &str = "every=250 check=256K,verify:50";
 /// Up to 16 MiB are unflushed. With rarer flushes, the canary would rewrite blocks during their writeback, and a power cut
 /// could legitimately tear them.
 const UNTHROTTLED_LOAD: &str = "every=100 blk=stride:16K,flush:512";
+/// The disk of a canary with `cache=yes`.
+pub(crate) const CACHE_DISK: &str = "cache";
+const CACHE_BYTES: u64 = 32 << 20;
+/// An eighth of its hints are wrong, because those blocks are overwritten.
+const CACHE_LOAD: &str = "fill:on,overwrite:8,verify:4000";
 
 impl Workload {
     pub(crate) fn create(
@@ -84,6 +89,10 @@ impl Workload {
         if has_hot_plug {
             hot_plug::enable(&mut guest, &mut cmdline);
         }
+        if how.has_cache {
+            guest.memory_bytes = guest.memory_bytes.saturating_add(CACHE_BYTES);
+            cmdline += &format!(" cache={},{CACHE_LOAD}", 1 + u8::from(has_standby));
+        }
         if has_tpm {
             guest.hardware.pc.machine = Some(MachineType::Pc);
             guest.hardware.pc.tpm = Some(true);
@@ -137,7 +146,11 @@ impl Workload {
             target.api().create(&request).wait()?;
             guest.disks.push(NewDisk {
                 // A plugged disk would fill the gap, and be the guest's first disk after a restart.
-                slot: (has_slots && !has_hot_plug && !has_standby && self.creations % 2 == 1)
+                slot: (has_slots
+                    && !has_hot_plug
+                    && !has_standby
+                    && !how.has_cache
+                    && self.creations % 2 == 1)
                     .then_some(CANARY_DISK_SLOT),
                 bus,
                 ..NewDisk::new(&name)
@@ -145,8 +158,14 @@ impl Workload {
             cmdline += &format!(" {load}");
             let others = (1..=data_disks).map(|index| (data_disks::id(index), bus));
             let others = others.chain(has_standby.then(|| (LEDGER_DISK.into(), bus)));
+            let others = others.chain(how.has_cache.then(|| (CACHE_DISK.into(), bus)));
             for (id, bus) in others.chain(has_tpm.then(|| (DiskSpec::TPM_STATE.into(), None))) {
-                (request.name, request.size_bytes) = (format!("{name}-{id}"), SMALL_DISK_BYTES);
+                let size_bytes = if id == CACHE_DISK {
+                    CACHE_BYTES
+                } else {
+                    SMALL_DISK_BYTES
+                };
+                (request.name, request.size_bytes) = (format!("{name}-{id}"), size_bytes);
                 self.volumes.push(request.name.clone());
                 target.api().create(&request).wait()?;
                 guest.disks.push(NewDisk {

@@ -439,9 +439,12 @@ impl Workload {
         let found = show(target, vm).wait()?;
         self.change(vm, &target.api().delete(vm))?;
         self.should_run.remove(vm);
-        let ledger = (found.disks.iter()).filter(|disk| disk.id == standby::LEDGER_DISK);
+        let others = found
+            .disks
+            .iter()
+            .filter(|disk| [standby::LEDGER_DISK, crate::create::CACHE_DISK].contains(&&*disk.id));
         let permanent = data_disks::permanent(&found).iter();
-        for disk in permanent.chain(data_disks::tpm_state(&found)).chain(ledger) {
+        for disk in permanent.chain(data_disks::tpm_state(&found)).chain(others) {
             target.api().delete::<Volume>(&disk.volume.id).wait()?;
         }
         Ok(String::new())

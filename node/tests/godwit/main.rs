@@ -16,6 +16,7 @@ mod hostile_sources;
 mod hostile_targets;
 mod migrate;
 mod migrate_busy;
+mod migrate_disk_pages;
 mod migrate_endpoints;
 mod migrate_faults;
 mod migrate_forecast;

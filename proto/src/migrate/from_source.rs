@@ -2,7 +2,7 @@
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::Offer;
+use super::{DiskPages, Offer};
 use crate::codes::CodedError;
 use crate::id::{Epoch, MigrationId};
 
@@ -87,6 +87,8 @@ pub enum FromSource {
         /// The number in the ping.
         nonce: u64,
     },
+    /// Only for a target that [reads disks](super::Accept::reads_disks).
+    DiskPages(Box<DiskPages>),
 }
 
 /// How memory follows a paused guest.

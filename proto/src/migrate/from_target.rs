@@ -2,8 +2,9 @@
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::PageRun;
+use super::{DiskPagesFound, PageRun};
 use crate::codes::CodedError;
+use crate::field::{self, Optional};
 use crate::id::Epoch;
 
 /// A message of the target.
@@ -68,6 +69,8 @@ pub enum FromTarget {
         /// no network, or sent no frame until memory was complete and 1 s had passed.
         after_resume_ns: Option<u64>,
     },
+    /// The answer to [`FromSource::DiskPages`](super::FromSource::DiskPages).
+    DiskPagesFound(Box<DiskPagesFound>),
 }
 
 /// How the target accepts a guest.
@@ -78,6 +81,9 @@ pub struct Accept {
     pub retained: bool,
     /// Whether the guest can run at the target before its memory is there.
     pub post_copy: bool,
+    /// Whether the target understands [`FromSource::DiskPages`](super::FromSource::DiskPages).
+    #[rkyv(with = Optional<{ field::name("accept.disks") }>)]
+    pub reads_disks: bool,
 }
 
 /// The target's part of the blackout, in nanoseconds, by its own clock.

@@ -21,11 +21,13 @@
 //! messages. A decoded message is well formed, but not necessarily valid: the state machines check
 //! it.
 
+mod disk_pages;
 mod from_source;
 mod from_target;
 mod offer;
 mod terms;
 
+pub use disk_pages::{DiskPages, DiskPagesFound, DiskRun};
 pub use from_source::{FromSource, PageRun, RoundTotals, RunDigest, SwitchKind};
 pub use from_target::{Accept, FromTarget, ResumeTimes};
 pub use offer::{DigestMode, Mode, Offer, OfferedDevice, Retained};

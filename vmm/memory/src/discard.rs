@@ -54,10 +54,11 @@ impl Discarder {
                 continue;
             }
             let inside = from - slot.guest_address;
-            if let Err(error) = self
-                .ram
-                .punch(slot.first_page * PAGE_SIZE + inside, to - from)
-            {
+            let first = slot.first_page + inside / PAGE_SIZE;
+            self.ram
+                .disk_hints()
+                .clear(first..first + (to - from) / PAGE_SIZE);
+            if let Err(error) = self.ram.punch(first * PAGE_SIZE, to - from) {
                 tracing::debug!(%error, "cannot return guest memory to the host");
             }
             // The emulator may have translated code from these pages.

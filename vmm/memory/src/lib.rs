@@ -9,6 +9,7 @@ pub mod backing;
 mod dirty_devices;
 pub mod dirty_rate;
 pub mod discard;
+pub mod disk_hints;
 pub mod heap;
 pub mod image;
 pub mod layout;

@@ -19,6 +19,7 @@ use vm_memory::bitmap::Bitmap;
 use vm_memory::mmap::MmapRegionError;
 use vm_memory::{Bytes, GuestAddress, GuestMemoryBackend, GuestMemoryError, GuestRegionMmap};
 
+use super::disk_hints::DiskHints;
 use super::layout::{FIRMWARE_START, PAGE_SIZE, Platform, RamRange, VARIABLES_BYTES, VIDEO_START};
 use super::size::RamSize;
 use super::untracked::UntrackedWriters;
@@ -131,6 +132,7 @@ pub struct GuestRam {
     /// others would spin; they write to the mapping instead.
     filling: Mutex<()>,
     huge: HugeState,
+    disk_hints: Arc<DiskHints>,
 }
 
 impl GuestRam {
@@ -215,6 +217,7 @@ impl GuestRam {
             GuestMemory::from_regions(regions).expect("the address map's ranges are disjoint");
         let ram = Self {
             huge: HugeState::new(bytes, huge_pages, !backing::is_sealed(&file)),
+            disk_hints: DiskHints::new(&slots),
             memory,
             slots,
             file,
@@ -237,6 +240,11 @@ impl GuestRam {
     /// The writers that bypass the dirty log.
     pub fn untracked_writers(&self) -> &Arc<UntrackedWriters> {
         &self.untracked_writers
+    }
+
+    /// Where on the disks its pages probably are.
+    pub fn disk_hints(&self) -> &Arc<DiskHints> {
+        &self.disk_hints
     }
 
     /// The memory, as devices and the loader see it.

@@ -15,7 +15,7 @@ use crate::logic::workload::{Check, Dirty, Place, Workload};
 use crate::pci::Pci;
 use crate::platform::Machine;
 use crate::tasks::{
-    BalloonTask, BlkBenchTask, BlkTask, ChaseTask, CheckTask, ConsoleTask, DirtyTask, Finish,
+    BalloonTask, BlkBenchTask, BlkTask, CacheTask, ChaseTask, CheckTask, ConsoleTask, DirtyTask, Finish,
     Heartbeat, HotPlugTask, LedgerTask, NetTask, PanicTask, RegsTask, RngTask, Site, Task, TpmTask,
     WatchdogTask,
 };
@@ -233,6 +233,7 @@ fn assign_device(
             "blk-bench",
             BlkBenchTask::new(&mut site, bench).map(Task::BlkBench),
         ),
+        Workload::Cache(cache) => ("cache", CacheTask::new(&mut site, cache).map(Task::Cache)),
         Workload::Net(net) => ("net", NetTask::new(&mut site, net, every).map(Task::Net)),
         Workload::Rng { device, bytes, .. } => {
             ("rng", RngTask::new(&mut site, device, bytes).map(Task::Rng))

@@ -184,6 +184,7 @@ impl Builder<'_> {
         let mut block = self.open_disk(disk.expect("each listed disk has a backend"))?;
         block.fence_by(self.fence.clone());
         block.limit_by(&self.limiters.disk);
+        block.record_in(self.ram.disk_hints());
         handles.disks.push(DiskHandle {
             id: id.into(),
             counters: Some(block.counters()),

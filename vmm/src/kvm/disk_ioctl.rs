@@ -116,6 +116,21 @@ pub(crate) fn file_system(file: BorrowedFd<'_>) -> FileSystem {
     }
 }
 
+/// Whether the file system is known to be mounted by one host only.
+#[must_use]
+pub(crate) fn is_on_local_file_system(file: BorrowedFd<'_>) -> bool {
+    // ext4, XFS, Btrfs, ZFS, tmpfs and overlayfs.
+    const LOCAL: [u32; 6] = [
+        0xef53,
+        0x5846_5342,
+        0x9123_683e,
+        0x2fc1_2fc1,
+        0x0102_1994,
+        0x794c_7630,
+    ];
+    rustix::fs::fstatfs(file).is_ok_and(|found| LOCAL.contains(&(found.f_type as u32)))
+}
+
 /// The alignment that direct I/O on a file needs, bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct DirectAlignment {

@@ -16,6 +16,7 @@ mod large;
 mod link;
 mod lossy;
 mod one_copy;
+mod page_cache;
 mod qemu;
 mod rate;
 mod relay;
@@ -33,6 +34,7 @@ pub(super) const PARTS: &[Part] = &[
     ("busy downtime", blackout::half_the_link),
     ("four times the link", follow::four_times_the_link),
     ("bytes", bytes::contents),
+    ("page cache", page_cache::total_time),
     ("encrypted 1500", rate::random_1500),
     ("lossy", lossy::throughput),
     ("large 1 TiB", large::one_tib),

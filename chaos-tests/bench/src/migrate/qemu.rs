@@ -1,6 +1,7 @@
 //! A guest of QEMU that moves, with the settings that users tune.
 
 use std::fs;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
@@ -149,9 +150,14 @@ impl QemuProcess {
         let socket = fresh(bench, &format!("{end:?}.qmp"));
         let accelerator = match tuning.dirty_ring {
             true => "kvm,dirty-ring-size=4096",
-            false => "kvm",
+            false if Path::new("/dev/kvm").exists() => "kvm",
+            false => "tcg",
         };
-        let mut command = guest.qemu_with(peer, QemuMachine::Microvm, "threads", accelerator);
+        let machine = match guest.disk {
+            Some(_) => QemuMachine::Q35SeaBios,
+            None => QemuMachine::Microvm,
+        };
+        let mut command = guest.qemu_with(peer, machine, "threads", accelerator);
         let server = format!("unix:{},server=on,wait=off", socket.display());
         command.args(["-qmp", &server]);
         if end == End::Target {

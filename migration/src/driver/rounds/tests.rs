@@ -4,6 +4,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::AtomicBool;
 
 use super::*;
+use crate::driver::queue::SHARE_PAGES;
 use crate::fake_memory::{Ram, ReadOnly};
 use crate::page::{BatchReader, Compression, DigestSeed, DigestTable, PAGE_VERSIONS, PageDecoder};
 use crate::transport::tests::{link, link_with};

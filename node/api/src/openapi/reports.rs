@@ -93,6 +93,8 @@ pub(in super::super) struct Forecast {
     page_wire_bytes: f64,
     /// Measured bytes on the wire per non-zero page that is sent again.
     again_wire_bytes: f64,
+    /// Memory that the target would read from its disks, if they are as fast as the source's. Absent if an older release runs the VM.
+    from_disk_bytes: Option<u64>,
     /// Allocated bytes of the local disks that the target lacks. Absent if an older release runs the VM.
     disk_bytes: Option<u64>,
     /// The part of `total_ms` in which those disks are copied, before memory.
@@ -125,6 +127,8 @@ pub(in super::super) struct Receipt {
     rounds_total: u32,
     /// Guest memory, in bytes.
     memory_bytes: u64,
+    /// Memory that the target read from its disks instead of the link, in bytes. Absent in reports of older releases.
+    from_disk_bytes: Option<u64>,
     /// Size of the disks that were copied, in bytes.
     disk_bytes: u64,
     /// Bytes sent.
@@ -176,7 +180,7 @@ struct Round {
     began_ms: f64,
     /// Time from the start of the round to its acknowledgment, in milliseconds.
     duration_ms: f64,
-    /// Pages sent.
+    /// Pages sent, or read from a disk by the target.
     pages: u64,
     /// Bytes sent.
     bytes: BytesByKind,
@@ -208,6 +212,8 @@ struct BytesByKind {
     zstd: u64,
     /// Uncompressed pages.
     raw: u64,
+    /// Places and digests of pages that are on a disk. Absent in reports of older releases.
+    references: Option<u64>,
     /// The phase `copying-disks`, before compression. Absent without that phase.
     #[schemars(default, skip_serializing_if = "Option::is_none")]
     disks: Option<u64>,

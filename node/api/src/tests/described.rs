@@ -227,6 +227,7 @@ fn reports_of_migrations_are_in_the_document_as_they_are_written() {
         rounds: vec![round],
         rounds_total: 1,
         memory_bytes: 1,
+        from_disk_bytes: 1,
         disk_bytes: 1,
         bytes: BytesByKind::default(),
         endpoints: vec![EndpointReport {
@@ -243,6 +244,7 @@ fn reports_of_migrations_are_in_the_document_as_they_are_written() {
     let forecast = Forecast {
         mode: "hybrid",
         ending: Ending::TimeUp,
+        from_disk_bytes: 1,
         disk_bytes: 1,
         disk_copy: time,
         converges: true,

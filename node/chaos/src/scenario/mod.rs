@@ -278,6 +278,8 @@ pub(crate) struct Create {
     pub(crate) dirty_rate: u64,
     /// Bytes of further memory, which it fills with data that does not compress.
     pub(crate) filled_bytes: u64,
+    /// Whether it has another disk, which it keeps in memory like a page cache.
+    pub(crate) has_cache: bool,
     /// Whether the canary accepts [`Operation::Change`], and no copies.
     pub(crate) has_hot_plug: bool,
     /// The number of permanent disks after the first.

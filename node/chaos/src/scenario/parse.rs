@@ -453,6 +453,12 @@ impl Known<'_> {
                     let rule = "requires disk=replicated, and excludes disks, hot-plug and tpm";
                     return Err(format!("standby=yes {rule}"));
                 }
+                let has_cache = args.flag("cache")?;
+                if has_cache && (!is_plain || args.options.get("disk") == Some(&"none")) {
+                    return Err(
+                        "cache=yes requires a disk, and excludes disks, hot-plug and tpm".into(),
+                    );
+                }
                 let buses = [
                     ("virtio", None),
                     ("scsi", Some(DiskBus::Scsi)),
@@ -473,6 +479,7 @@ impl Known<'_> {
                 Operation::Create(Create {
                     vm,
                     filled_bytes,
+                    has_cache,
                     has_failover: failover.unwrap_or(!is_local),
                     is_on_lan: args.choice("net", "network", &networks)?.unwrap_or(false),
                     bus: args.choice("bus", "bus", &buses)?.flatten(),

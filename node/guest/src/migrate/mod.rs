@@ -3,6 +3,7 @@
 mod arrived;
 mod described;
 mod disk_extents;
+mod disk_hints;
 pub(crate) mod disks;
 pub mod fault;
 mod fit;

@@ -24,6 +24,7 @@ use godwit_vmm::guest::Guest;
 use godwit_vmm::memory::heap;
 use tokio::runtime::Runtime;
 
+use super::disk_hints::DisksPort;
 use super::disks::{Disks, LogWithDisks, MemoryAndDisks, written_bytes};
 use super::ports::unit_pages;
 use super::threads::{Threads, processors};
@@ -234,6 +235,7 @@ impl Plan {
             },
             ports: SourceGuest {
                 memory,
+                disks: DisksPort::of(&guest),
                 log,
                 had: arrived.map(|arrived| arrived.digests),
                 threads,

@@ -25,6 +25,7 @@ use tokio::runtime::Runtime;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
+use super::disk_hints::DisksPort;
 use super::disks::{Disks, MemoryAndDisks};
 use super::threads::{Threads, processors};
 use super::{Arrived, FollowingPort, GuestPort, MemoryPort, fault, fit, joined, run_on};
@@ -474,6 +475,7 @@ impl TargetHost for Host {
         if is_forecast && let Some(disks) = Disks::of(&guest, &[]) {
             return Ok(Prepared {
                 memory: Arc::new(MemoryAndDisks { memory, disks }),
+                disks: DisksPort::of(&guest),
                 retained: false,
                 following: None,
                 guest: port,
@@ -488,6 +490,7 @@ impl TargetHost for Host {
         }
         Ok(Prepared {
             memory: Arc::new(memory),
+            disks: DisksPort::of(&guest),
             retained,
             following: following.ok(),
             guest: port,

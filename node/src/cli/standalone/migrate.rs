@@ -238,8 +238,12 @@ pub(crate) fn summary(receipt: &Value) -> String {
         0.0 => String::new(),
         bytes => format!(" and {:.0} MiB of disks", bytes / 1048576.0),
     };
+    let from_disk = match number(receipt, "from_disk_bytes") / 1048576.0 {
+        ..0.5 => String::new(),
+        size => format!("; the target read {size:.0} MiB from its disks"),
+    };
     format!(
-        "{outcome} in {:.1} ms{downtime}, {} rounds, {:.1} MiB sent for {:.0} MiB of memory{disks}",
+        "{outcome} in {:.1} ms{downtime}, {} rounds, {:.1} MiB sent for {:.0} MiB of memory{disks}{from_disk}",
         number(receipt, "total_ms"),
         number(receipt, "rounds_total"),
         bytes / 1048576.0,

@@ -235,6 +235,13 @@ fn forecast(forecast: &Value) -> String {
         0 => String::new(),
         size => format!("{} in {:.1} s", bytes(size), figure("disk_copy_ms") / 1e3),
     };
+    let from_disk = match figure("from_disk_bytes") as u64 {
+        0 => String::new(),
+        size => format!(
+            "{} of memory, if the target's disks are as fast as the source's",
+            bytes(size)
+        ),
+    };
     let changed = figure("dirty_rate") * figure("again_wire_bytes");
     let standby = super::standby::forecast(changed, figure("link_rate"));
     let facts = Facts::default()
@@ -246,6 +253,7 @@ fn forecast(forecast: &Value) -> String {
         .add("disk copy", disk_copy)
         .add("rounds", figure("rounds").to_string())
         .add("transfer size", bytes(figure("wire_bytes") as u64))
+        .add("from disk", from_disk)
         .add("link rate", rate("link_rate", 1.0))
         .add("dirty rate", rate("dirty_rate", 4096.0))
         .add("standby", standby);

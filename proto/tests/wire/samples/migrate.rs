@@ -2,8 +2,8 @@
 
 use godwit_proto::id::{Epoch, GuestId, MigrationId};
 use godwit_proto::migrate::{
-    Accept, DigestMode, FromSource, FromTarget, LIMITS, Mode, Offer, OfferedDevice, PageRun,
-    ResumeTimes, Retained, RoundTotals, RunDigest, SwitchKind,
+    Accept, DigestMode, DiskPages, DiskPagesFound, DiskRun, FromSource, FromTarget, LIMITS, Mode,
+    Offer, OfferedDevice, PageRun, ResumeTimes, Retained, RoundTotals, RunDigest, SwitchKind,
 };
 use godwit_proto::record::Record;
 
@@ -71,12 +71,31 @@ pub(super) fn samples() -> Vec<Sample> {
         FromSource::Abort(coded_error()),
         FromSource::Ping { nonce: 5 },
         FromSource::Pong { nonce: 6 },
+        FromSource::DiskPages(Box::new(DiskPages {
+            id: 3,
+            disk: "root".into(),
+            runs: vec![DiskRun {
+                sector: 1 << 33,
+                first: 7,
+                count: 2,
+            }],
+            digests: vec![8, 9],
+        })),
     ]);
     let target = [
         FromTarget::Accept(Accept {
             retained: true,
             post_copy: true,
+            reads_disks: false,
         }),
+        FromTarget::Accept(Accept {
+            reads_disks: true,
+            ..Accept::default()
+        }),
+        FromTarget::DiskPagesFound(Box::new(DiskPagesFound {
+            id: 3,
+            found: vec![0b10],
+        })),
         FromTarget::Refuse(vec![coded_error(), coded_error()]),
         FromTarget::RoundAck { round: 2 },
         FromTarget::GaveUp,
@@ -205,12 +224,15 @@ fn source_name(message: &FromSource) -> &'static str {
         FromSource::Abort(_) => "abort",
         FromSource::Ping { .. } => "ping",
         FromSource::Pong { .. } => "pong",
+        FromSource::DiskPages(_) => "disk-pages",
     }
 }
 
 fn target_name(message: &FromTarget) -> &'static str {
     match message {
+        FromTarget::Accept(accept) if accept.reads_disks => "accept-reads-disks",
         FromTarget::Accept(_) => "accept",
+        FromTarget::DiskPagesFound(_) => "disk-pages-found",
         FromTarget::Refuse(_) => "refuse",
         FromTarget::RoundAck { .. } => "round-ack",
         FromTarget::GaveUp => "gave-up",

@@ -176,12 +176,16 @@ impl Disk {
 
     /// Sends the request; [`Self::kick`] tells the device.
     pub fn submit(&mut self, slot: u16, operation: Operation, index: u64) {
+        self.submit_at(slot, operation, index, self.data + u64::from(slot) * self.block);
+    }
+
+    /// As [`Self::submit`], with the data at this address instead of in the slot's buffer.
+    pub fn submit_at(&mut self, slot: u16, operation: Operation, index: u64, data: u64) {
         let (sector, len) = match operation {
             Operation::Flush => (0, 0),
             Operation::Identify => (0, SERIAL_BYTES as u32),
             _ => (index * (self.stride / SECTOR), self.block as u32),
         };
-        let data = self.data + u64::from(slot) * self.block;
         let request = Request {
             slot,
             operation,

@@ -86,6 +86,22 @@ pub(crate) struct BlkBench {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Cache {
+    pub(crate) place: Place,
+    pub(crate) device: u32,
+    /// Bytes per request, a multiple of 4096.
+    pub(crate) block: u32,
+    /// Bytes of the disk to keep in memory; 0 for all of it.
+    pub(crate) size: u64,
+    /// Write random data to the disk instead of reading it.
+    pub(crate) fill: bool,
+    /// Then overwrite one block in so many, on the disk only; 0 for none.
+    pub(crate) overwrite: u64,
+    /// Pages verified per second; 0 as fast as possible.
+    pub(crate) verify: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Net {
     pub(crate) place: Place,
     pub(crate) device: u32,
@@ -124,6 +140,7 @@ pub(crate) enum Workload {
     },
     Blk(Blk),
     BlkBench(BlkBench),
+    Cache(Cache),
     Net(Net),
     /// Bytes wanted from the entropy device.
     Rng {
@@ -146,6 +163,7 @@ impl Workload {
             | Self::Regs { place }
             | Self::Blk(Blk { place, .. })
             | Self::BlkBench(BlkBench { place, .. })
+            | Self::Cache(Cache { place, .. })
             | Self::Net(Net { place, .. })
             | Self::Rng { place, .. }
             | Self::Console { place, .. } => *place,
@@ -197,6 +215,15 @@ pub(crate) fn workload(name: &str, value: &str, refuse: &mut dyn FnMut(&str)) ->
             duration: 1_000,
             size: 0,
             poll: false,
+        }),
+        "cache" => Workload::Cache(Cache {
+            place: Place::Turn,
+            device: 0,
+            block: 16_384,
+            size: 0,
+            fill: false,
+            overwrite: 0,
+            verify: 10_000,
         }),
         "net" | "net-bench" => Workload::Net(Net {
             place: Place::Turn,
@@ -253,6 +280,7 @@ fn set_item(workload: &mut Workload, key: &str, value: &str) -> Option<()> {
             Workload::Chase { place: at, .. } => *at = place,
             Workload::Blk(blk) => blk.place = place,
             Workload::BlkBench(bench) => bench.place = place,
+            Workload::Cache(cache) => cache.place = place,
             Workload::Net(net) => net.place = place,
             Workload::Rng { place: at, .. } | Workload::Console { place: at, .. } => *at = place,
         }
@@ -268,6 +296,7 @@ fn set_item(workload: &mut Workload, key: &str, value: &str) -> Option<()> {
         Workload::Chase { .. } | Workload::Regs { .. } => None,
         Workload::Blk(blk) => set_blk(blk, key, value),
         Workload::BlkBench(bench) => set_blk_bench(bench, key, value),
+        Workload::Cache(cache) => set_cache(cache, key, value),
         Workload::Net(net) => set_net(net, key, value),
         Workload::Rng { device, bytes, .. } => {
             match key {
@@ -375,6 +404,19 @@ fn set_blk_bench(bench: &mut BlkBench, key: &str, value: &str) -> Option<()> {
         "flush" => bench.flush = switch(value)?,
         "size" => bench.size = number(value)?,
         "poll" => bench.poll = switch(value)?,
+        _ => return None,
+    }
+    Some(())
+}
+
+fn set_cache(cache: &mut Cache, key: &str, value: &str) -> Option<()> {
+    match key {
+        "" => cache.device = u32::try_from(number(value)?).ok()?,
+        "block" => cache.block = block_size(value).filter(|bytes| bytes % 4096 == 0)?,
+        "size" => cache.size = number(value)?,
+        "fill" => cache.fill = switch(value)?,
+        "overwrite" => cache.overwrite = number(value)?,
+        "verify" => cache.verify = number(value)?,
         _ => return None,
     }
     Some(())

@@ -5,6 +5,7 @@ mod added_memory;
 mod balloon;
 mod blk;
 mod blk_bench;
+mod cache;
 mod chase;
 mod check;
 mod console;
@@ -23,6 +24,7 @@ mod watchdog;
 pub use balloon::BalloonTask;
 pub use blk::BlkTask;
 pub use blk_bench::BlkBenchTask;
+pub use cache::CacheTask;
 pub use chase::ChaseTask;
 pub use check::CheckTask;
 pub use console::ConsoleTask;
@@ -62,6 +64,7 @@ pub enum Task {
     Regs(RegsTask),
     Blk(BlkTask),
     BlkBench(BlkBenchTask),
+    Cache(CacheTask),
     Net(NetTask),
     Rng(RngTask),
     Console(ConsoleTask),
@@ -85,6 +88,7 @@ impl Task {
             Self::Regs(task) => task.poll(cpu, now),
             Self::Blk(task) => task.poll(cpu, now),
             Self::BlkBench(task) => task.poll(cpu, now),
+            Self::Cache(task) => task.poll(cpu, now),
             Self::Net(task) => task.poll(cpu, now),
             Self::Rng(task) => task.poll(cpu, now),
             Self::Console(task) => task.poll(cpu, now),
@@ -106,6 +110,7 @@ impl Task {
             Self::BlkBench(_) | Self::Rng(_) => true,
             Self::Heartbeat(_)
             | Self::Dirty(_)
+            | Self::Cache(_)
             | Self::Chase(_)
             | Self::Check(_)
             | Self::Regs(_)

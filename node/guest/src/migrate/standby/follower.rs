@@ -24,6 +24,7 @@ use super::{StatusCell, cannot_connect, heartbeat_runtime, signal, timeout, whil
 use crate::guest_process::guest_slot::GuestSlot;
 use crate::guest_process::mirrors::Mirrors;
 use crate::locked;
+use crate::migrate::disk_hints::DisksPort;
 use crate::migrate::{MemoryPort, all, fit};
 
 /// A standby.
@@ -137,6 +138,7 @@ impl FollowerEnd {
         ));
         let bulk_runtime = bulk.runtime().clone();
         let receiver = CheckpointReceiver::new(&offer, Arc::new(MemoryPort::new(&guest)), bulk);
+        bulk_runtime.spawn(receiver.read_disks(DisksPort::of(&guest), link.fault));
         let applied = runtime.block_on(bulk_runtime.spawn(self.clone().apply_all(receiver)));
         let (state, arrived) =
             applied.map_err(|error| CodedError::from_error(ErrorCode::Other, &error))??;

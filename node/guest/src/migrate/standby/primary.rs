@@ -9,11 +9,11 @@ use godwit_control_plane::ownership::standby::{Primary, heartbeat_interval};
 use godwit_migration::checkpoint::{self, CheckpointSender, DirtyPages, Event, Signal, StallGuest};
 use godwit_migration::fault::Side;
 use godwit_migration::options::Options;
-use godwit_migration::transport::{BulkSender, ByteCount, Dialer, SourceLink, Token};
+use godwit_migration::transport::{BulkSender, ByteCount, Dialer, Framed, SourceLink, Token};
 use godwit_proto::cluster::Standby;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::Epoch;
-use godwit_proto::migrate::{Offer, VERSIONS};
+use godwit_proto::migrate::{Accept, Offer, VERSIONS};
 use godwit_proto::process::{DeviceStats, NamedCounter, StandbyPhase, StandbyStatus};
 use godwit_vmm::guest::{Guest, GuestError};
 use godwit_vmm::memory::heap;
@@ -22,6 +22,7 @@ use tokio::sync::watch;
 use super::{StatusCell, cannot_connect, heartbeat_runtime, signal, timeout, while_alive};
 use crate::guest_process::mirrors::Mirrors;
 use crate::locked;
+use crate::migrate::disk_hints::DisksPort;
 use crate::migrate::{Leaver, LogPort, MemoryPort, source};
 
 /// After this many bytes of disk writes, a checkpoint is due, so that the standby's node can free its undo data.
@@ -140,7 +141,8 @@ impl PrimaryEnd {
         guest.complete_memory().map_err(|error| error.coded())?;
         let offer = source::offer(guest, &Options::default(), leaver)?;
         let runtime = heartbeat_runtime()?;
-        let mut link = runtime.block_on(while_alive(&self.signals, self.connect(&offer)))?;
+        let (mut link, accept) =
+            runtime.block_on(while_alive(&self.signals, self.connect(&offer)))?;
         let (bulk, end) = (link.bulk.remove(0), self.clone());
         let heartbeats = runtime.spawn(checkpoint::exchange_signals(
             Side::Source,
@@ -149,7 +151,15 @@ impl PrimaryEnd {
             self.signals.subscribe(),
             move |event| end.handle(event),
         ));
-        self.end(self.replicate(guest, &offer, bulk).err());
+        self.end(
+            self.replicate(
+                guest,
+                &offer,
+                bulk,
+                accept.reads_disks.then_some(link.fault),
+            )
+            .err(),
+        );
         let may_open = locked(&self.rules).may_open();
         if may_open {
             self.release(guest);
@@ -159,7 +169,7 @@ impl PrimaryEnd {
             .map_err(|error| CodedError::from_error(ErrorCode::Other, &error))
     }
 
-    async fn connect(&self, offer: &Offer) -> Result<SourceLink, CodedError> {
+    async fn connect(&self, offer: &Offer) -> Result<(SourceLink, Accept), CodedError> {
         let token = self
             .standby
             .token
@@ -174,8 +184,8 @@ impl PrimaryEnd {
             .open(addresses)
             .await
             .map_err(|error| cannot_connect(&error))?;
-        checkpoint::send_offer(&mut link.control, offer).await?;
-        Ok(link)
+        let accept = checkpoint::send_offer(&mut link.control, offer).await?;
+        Ok((link, accept))
     }
 
     fn handle(&self, event: Event) {
@@ -202,6 +212,7 @@ impl PrimaryEnd {
         guest: &Arc<Guest>,
         offer: &Offer,
         bulk: BulkSender,
+        disk_requests: Option<Framed>,
     ) -> Result<(), CodedError> {
         heap::keep_freed();
         locked(&self.counters).sent = bulk.written().clone();
@@ -210,7 +221,7 @@ impl PrimaryEnd {
         let dirty = DirtyPages::start(Arc::new(LogPort::new(guest)), offer.pages, stall)?;
         let mut sender =
             CheckpointSender::new(offer, Arc::new(MemoryPort::new(guest)), dirty, bulk);
-        sender.seed()?;
+        sender.seed(disk_requests.map(|stream| (DisksPort::of(guest), stream)))?;
         self.mirrors.end_barriers();
         if self.holds_output {
             let thread = thread::current();

@@ -155,6 +155,21 @@ impl DiskContent {
         Ok(())
     }
 
+    /// Whether reading is harmless while the guest still runs on another host. It is not if this host's page cache would keep
+    /// a block that the other host then changes.
+    #[must_use]
+    pub fn is_readable_before_handover(&self) -> bool {
+        self.mirror.is_some() || self.disk.is_coherent()
+    }
+
+    /// Fills `bytes` from byte `offset` on.
+    ///
+    /// # Errors
+    /// The kernel's error, also if the range is not inside the disk.
+    pub fn read_at(&self, offset: u64, bytes: &mut [u8]) -> io::Result<()> {
+        self.disk.read_exact_at(bytes, offset)
+    }
+
     /// Writes whole pages from `first` on.
     ///
     /// # Errors

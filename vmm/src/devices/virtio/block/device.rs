@@ -24,6 +24,7 @@ use crate::devices::virtio::{
 };
 use crate::fence::Fence;
 use crate::memory::GuestMemory;
+use crate::memory::disk_hints::DiskHints;
 use crate::opened::OpenedFiles;
 
 /// A virtio-blk disk, or the back end of another controller. Idle until a driver activates it.
@@ -83,6 +84,7 @@ impl Block {
                 write_cache: Arc::new(AtomicBool::new(true)),
                 mirror: None,
                 account: Account::default(),
+                hints: None,
             },
             asynchronous: true,
             has_grown: false,
@@ -138,6 +140,11 @@ impl Block {
     /// Counts the disk's requests against `limiter` from its next activation on.
     pub(crate) fn limit_by(&mut self, limiter: &Arc<RateLimiter>) {
         self.shared.account = limiter.open_account();
+    }
+
+    /// Records in `hints` which pages its requests transfer, from its next activation on.
+    pub(crate) fn record_in(&mut self, hints: &Arc<DiskHints>) {
+        self.shared.hints = hints.recorder(&self.shared.id);
     }
 
     /// Makes the disk use plain system calls instead of io_uring from its next activation on.

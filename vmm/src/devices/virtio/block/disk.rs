@@ -378,6 +378,13 @@ impl Disk {
         Ok(())
     }
 
+    /// Whether a read always returns what was last written, by any host.
+    pub(super) fn is_coherent(&self) -> bool {
+        self.direct.is_some()
+            || self.read_only
+            || !self.is_device && disk_ioctl::is_on_local_file_system(self.file.as_fd())
+    }
+
     /// The first offset from `offset` on that may have data; `None` if only a hole follows.
     pub(super) fn next_data(&self, offset: u64) -> Option<u64> {
         self.holes.next_data(&self.file, offset)

@@ -55,6 +55,7 @@ impl DiskReader {
         let bytes = chain::total_len(&segments);
         let inside = self.shared.disk.bytes().saturating_sub(offset).min(bytes);
         let data = chain::split_front(&mut segments, inside);
+        self.shared.record_hints(offset, &data);
         let result = match self.engine.read(offset, &data, true, ()) {
             Progress::Done((), result) => result,
             Progress::Started => unreachable!("a request that is alone is done at once"),

@@ -37,6 +37,7 @@ use crate::devices::virtio::ring::RingError;
 use crate::devices::virtio::worker::{Handler, Poller, Source};
 use crate::fence::{self, Fence};
 use crate::memory::GuestMemory;
+use crate::memory::disk_hints::HintRecorder;
 use crate::memory::iovec::Segment;
 
 const KICK: u64 = 0;
@@ -114,6 +115,7 @@ pub(super) struct Shared {
     pub(super) history: Arc<super::DiskHistory>,
     pub(super) mirror: Option<Arc<dyn super::DiskMirror>>,
     pub(super) account: Account,
+    pub(super) hints: Option<HintRecorder>,
 }
 
 impl Shared {
@@ -122,6 +124,15 @@ impl Shared {
         self.counters.rejected.add(1);
         tracing::warn!(disk = self.id, %refusal, "rejected a request from the guest driver");
         refusal
+    }
+
+    /// Remembers which pages of memory a read or a write at byte `offset` makes equal to the disk.
+    pub(super) fn record_hints(&self, mut offset: u64, segments: &[Segment]) {
+        let Some(hints) = &self.hints else { return };
+        for segment in segments {
+            hints.record_transfer(segment.address.0, segment.len.into(), offset);
+            offset += u64::from(segment.len);
+        }
     }
 }
 
@@ -383,9 +394,14 @@ impl BlockWorker {
     fn begin(&mut self, request: Request, poller: &Poller) -> Result<(), ServeError> {
         self.charge(&request.action);
         self.shared.counters.answer_wait.set(true);
-        if matches!(request.action, Action::Flush) {
-            self.open_flushes = self.open_flushes.saturating_add(1);
-            self.shared.counters.flush_wait.set(true);
+        match request.action {
+            Action::Read { offset } => self.shared.record_hints(offset, &self.chain.writable),
+            Action::Write { offset } => self.shared.record_hints(offset, &self.chain.readable),
+            Action::Flush => {
+                self.open_flushes = self.open_flushes.saturating_add(1);
+                self.shared.counters.flush_wait.set(true);
+            }
+            _ => {}
         }
         let pending = Pending::new(&request);
         self.start_or_defer(request.action, pending, poller)

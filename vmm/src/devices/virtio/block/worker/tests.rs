@@ -28,6 +28,7 @@ fn worker_with(
     let disk = Arc::new(disk);
     let shared = Shared {
         mirror: None,
+        hints: None,
         account: Account::default(),
         id: "vda".into(),
         history: super::super::DiskHistory::new(&disk),
