@@ -27,7 +27,7 @@ pub struct SourceGuest {
     /// Digests of the pages that the target had when the guest came from there, if the offer names
     /// that copy.
     pub had: Option<Arc<DigestTable>>,
-    /// The threads that the migration runs on.
+    /// The migration's threads.
     pub threads: Arc<dyn Threads>,
     /// The number of vCPUs.
     pub vcpus: usize,
