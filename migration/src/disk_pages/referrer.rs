@@ -7,16 +7,18 @@ use std::time::Duration;
 use godwit_proto::migrate::{DiskPages, DiskPagesFound};
 
 use super::plan::{self, Group};
-use super::{MAX_REQUESTS, hints_of, runs_of, wire_bytes};
+use super::{MAX_REQUESTS, REQUEST_PAGES, hints_of, runs_of, wire_bytes};
 use crate::PageSet;
 use crate::driver::UnderWay;
 use crate::page::{DigestTable, is_zero};
 use crate::ports::{GuestDisks, GuestMemory, PAGE_BYTES, PortError};
 
-/// So many requests may always be unanswered, and as many more as were answered within [`RECENT`]. That keeps a fast disk busy
-/// across a long round trip, and leaves little with a slow one when the link has finished.
-const MIN_REQUESTS: usize = 4;
-const RECENT: Duration = Duration::from_millis(50);
+/// So many pages may always be unanswered, and as many more as were answered within [`RECENT`]. That keeps a fast disk busy
+/// across a round trip. It also leaves little with a slow one, where the flush before the handover waits behind those reads.
+const MIN_WINDOW_PAGES: usize = 32;
+const RECENT: Duration = Duration::from_millis(100);
+/// A small window is divided into about so many requests, which the disk can serve concurrently.
+const REQUESTS_PER_WINDOW: usize = 4;
 /// A request, or the disk beside the link, is worthwhile if it delivers one page in this many.
 const WORTHWHILE: u64 = 8;
 /// The most groups that are skipped after a request that was not worthwhile, as on an encrypted disk.
@@ -42,9 +44,13 @@ pub(crate) struct Referrer {
     digests: Arc<DigestTable>,
     groups: Box<dyn Iterator<Item = Group> + Send>,
     has_groups: bool,
+    /// The rest of a group that the window was too small for.
+    rest: Option<Group>,
     next_id: u32,
     unanswered: BTreeMap<u32, DiskPages>,
-    answered_at: VecDeque<Duration>,
+    /// The time and the pages of recent answers.
+    answered: VecDeque<(Duration, usize)>,
+    answered_pages: usize,
     backoff: BTreeMap<String, Backoff>,
     savings: Savings,
 }
@@ -71,9 +77,11 @@ impl Referrer {
             digests,
             groups: Box::new(plan::groups(disks, pages)),
             has_groups: true,
+            rest: None,
             next_id: 0,
             unanswered: BTreeMap::new(),
-            answered_at: VecDeque::new(),
+            answered: VecDeque::new(),
+            answered_pages: 0,
             backoff: BTreeMap::new(),
             savings: Savings {
                 found_pages: 0,
@@ -91,13 +99,25 @@ impl Referrer {
         self.round
             .queue()
             .set_deferring(is_useful && self.has_groups);
-        while self
-            .answered_at
-            .pop_front_if(|at| *at + RECENT < now)
-            .is_some()
-        {}
-        let limit = (MIN_REQUESTS + self.answered_at.len()).min(MAX_REQUESTS);
-        self.has_groups && self.unanswered.len() < limit
+        while let Some((_, pages)) = self.answered.pop_front_if(|(at, _)| *at + RECENT < now) {
+            self.answered_pages -= pages;
+        }
+        self.has_groups
+            && self.unanswered.len() < MAX_REQUESTS
+            && self.unanswered_pages() + self.request_pages() <= self.window_pages()
+    }
+
+    const fn window_pages(&self) -> usize {
+        MIN_WINDOW_PAGES + self.answered_pages
+    }
+
+    fn request_pages(&self) -> usize {
+        (self.window_pages() / REQUESTS_PER_WINDOW).min(REQUEST_PAGES)
+    }
+
+    fn unanswered_pages(&self) -> usize {
+        let requests = self.unanswered.values();
+        requests.map(|request| request.digests.len()).sum()
     }
 
     /// Takes the next group's pages from the queue. `None` if the target needs none of them.
@@ -105,17 +125,25 @@ impl Referrer {
     /// # Errors
     /// Memory cannot be read. The round must fail then.
     pub(crate) fn request(&mut self) -> Result<Option<DiskPages>, PortError> {
-        let Some(Group { disk, mut hints }) = self.groups.next() else {
+        let Some(Group { disk, mut hints }) = self.rest.take().or_else(|| self.groups.next())
+        else {
             self.has_groups = false;
             return Ok(None);
         };
-        let mut queue = self.round.queue();
-        hints.retain(|&(page, _)| queue.remove(page));
-        if let Some(backoff) = self
+        let request_pages = self.request_pages();
+        let backoff = self
             .backoff
             .get_mut(&disk)
-            .filter(|backoff| backoff.left > 0)
-        {
+            .filter(|backoff| backoff.left > 0);
+        if backoff.is_none() && hints.len() > request_pages {
+            self.rest = Some(Group {
+                disk: disk.clone(),
+                hints: hints.split_off(request_pages),
+            });
+        }
+        let mut queue = self.round.queue();
+        hints.retain(|&(page, _)| queue.remove(page));
+        if let Some(backoff) = backoff {
             backoff.left -= 1;
             hints.iter().for_each(|&(page, _)| queue.put_back(page));
             return Ok(None);
@@ -157,7 +185,8 @@ impl Referrer {
         let Some(request) = self.unanswered.remove(&answer.id) else {
             return;
         };
-        self.answered_at.push_back(now);
+        self.answered.push_back((now, request.digests.len()));
+        self.answered_pages += request.digests.len();
         let mut found = 0;
         for (index, ((page, _), &digest)) in
             hints_of(&request.runs).zip(&request.digests).enumerate()
@@ -201,12 +230,7 @@ impl Referrer {
         if self.savings.found_pages < sent {
             return Duration::ZERO;
         }
-        let pages: usize = self
-            .unanswered
-            .values()
-            .map(|request| request.digests.len())
-            .sum();
-        now.mul_f64(pages as f64 / sent.max(1) as f64)
+        now.mul_f64(self.unanswered_pages() as f64 / sent.max(1) as f64)
             .min(MAX_GRACE)
     }
 

@@ -249,7 +249,7 @@ fn memory_arrives_whole_whatever_the_hints_and_the_targets_disk_say() {
 #[test]
 fn a_fast_disk_spares_the_link_all_pages_with_a_hint_and_the_target_keeps_the_hints() {
     let mut world = World::new();
-    let savings = world.migrate(&mut Random(1), 8, 0);
+    let savings = world.migrate(&mut Random(1), 32, 0);
     assert_eq!(
         (savings.found_pages, world.sent_pages),
         (PAGES / 4 * 3, PAGES / 4)
@@ -271,7 +271,7 @@ fn a_hanging_disk_costs_a_few_requests_and_the_hints_still_arrive() {
     let mut world = World::new();
     let savings = world.migrate(&mut Random(1), 0, 0);
     assert_eq!((savings.found_pages, world.sent_pages), (0, PAGES));
-    assert!(savings.wire_bytes < 20_000, "{savings:?}");
+    assert!(savings.wire_bytes < 1000, "{savings:?}");
     world.disks[1].hints.lock().unwrap().clear();
     for request in remaining_hints(&*world.disks[0], &savings.checked) {
         world.filler.serve(request).unwrap();
@@ -281,6 +281,37 @@ fn a_hanging_disk_costs_a_few_requests_and_the_hints_still_arrive() {
         world.disks[1].hints(0..PAGES)
     );
     world.check();
+}
+
+#[test]
+fn a_disk_of_any_speed_is_left_with_little_work_when_the_link_finishes() {
+    for pages_per_second in [125, 1000, 8000] {
+        let (world, page_time) = (World::new(), Duration::from_secs(1) / pages_per_second);
+        let round = UnderWay::of(1, PageSet::full(PAGES));
+        let (disks, digests) = (world.disks[0].clone(), world.digests[0].clone());
+        let mut referrer = Referrer::new(round, world.source.clone(), disks, digests);
+        let (mut queued, mut now, mut idle_at) = (VecDeque::new(), Duration::ZERO, Duration::ZERO);
+        loop {
+            while referrer.poll(now) {
+                if let Some(request) = referrer.request().unwrap() {
+                    idle_at += page_time * request.digests.len() as u32;
+                    queued.push_back((idle_at, request.id));
+                }
+            }
+            assert!(
+                idle_at - now <= Duration::from_millis(500),
+                "{pages_per_second}: {:?}",
+                idle_at - now
+            );
+            let Some((at, id)) = queued.pop_front() else {
+                break;
+            };
+            now = at;
+            let found = vec![u64::MAX; REQUEST_PAGES / 64];
+            referrer.answer(&DiskPagesFound { id, found }, now);
+        }
+        assert_eq!(referrer.finish().found_pages, PAGES / 4 * 3);
+    }
 }
 
 #[test]

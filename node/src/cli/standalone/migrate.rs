@@ -240,7 +240,7 @@ pub(crate) fn summary(receipt: &Value) -> String {
     };
     let from_disk = match number(receipt, "from_disk_bytes") / 1048576.0 {
         ..0.5 => String::new(),
-        size => format!("; the target read {size:.0} MiB from its disks"),
+        size => format!("; the target read {size:.0} MiB of the memory from its disks"),
     };
     format!(
         "{outcome} in {:.1} ms{downtime}, {} rounds, {:.1} MiB sent for {:.0} MiB of memory{disks}{from_disk}",
