@@ -29,7 +29,8 @@ fn a_disk_from_an_image_is_sent_as_its_difference() {
     // The guest rewrites its first MiB.
     cluster.create_with("g", WRITES, "--disk v");
     cluster.await_flush(0);
-    cluster.run(0, "vm migrate g --target b --verify");
+    // All of the disk would take 32 s.
+    cluster.run(0, "vm migrate g --target b --bandwidth 512K --timeout 30");
     let receipt = cluster.receipt(0, &items(&cluster.run(0, "migration list"))[0]);
     let sent = receipt["bytes"]["disks"].as_u64().unwrap();
     assert!(sent < 3 * MIB, "{receipt:#}");

@@ -22,6 +22,8 @@ const COMPARISON_TURNS: u32 = 8;
 const LONGEST_TURN: Duration = Duration::from_secs(4);
 /// How far a rate-limited pass may catch up after a delay.
 const BURST: Duration = Duration::from_millis(50);
+/// The data that one byte of digests covers, with a margin for their framing.
+const BYTES_PER_DIGEST_BYTE: u64 = 128;
 
 #[derive(Debug, Default)]
 pub(super) struct Background {
@@ -406,6 +408,9 @@ impl<M: Medium> Writer<M> {
             .filter(|_| peer.stage == Stage::Synced || !peer.is_member());
         let cost = if is_hole {
             differing
+        } else if peer.stage == Stage::Resyncing && peer.logged.replaces.is_some() {
+            // A migration's limit is for the link, which carries only the digests of equal blocks.
+            differing.max(found.data_bytes / BYTES_PER_DIGEST_BYTE)
         } else {
             found.data_bytes.max(differing)
         };
