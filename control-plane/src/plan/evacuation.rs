@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use godwit_proto::cluster::{Blocker, Owner, RunIntent, limits};
+use godwit_proto::cluster::{Blocker, Guest, Owner, RunIntent, Volume, limits};
 use godwit_proto::id::{GuestId, NodeId};
 
 use super::Draft;
@@ -11,8 +11,9 @@ use super::drain::{of_node, source_blocker};
 use super::drained_volumes::{DrainedVolume, drained_volumes};
 use super::horizon::Horizon;
 use super::node_loss::{Survival, survival_with};
-use crate::scheduler::{Purpose, Space, explain};
-use crate::state::State;
+use crate::scheduler::{NodeVerdict, Purpose, Rejection, Space, Verdict, explain};
+use crate::state::{State, truncate_error};
+use crate::volumes::{shares_blocks, siblings};
 
 /// What the drain of a node would do.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -94,6 +95,7 @@ pub fn evacuate_with(
         }
         let Some(target) = draft.target(guest) else {
             draft.block(guest, guest, Purpose::Move);
+            note_sharing(state, &mut draft, guest, node);
             continue;
         };
         let reason = match reasons {
@@ -124,5 +126,36 @@ pub fn evacuate_with(
         moves: planned,
         blocked: draft.plan.blocked,
         after,
+    }
+}
+
+/// A plan cannot know how many blocks a VM's disks will share on the target (REP-35), so their lack of space is not certain.
+fn note_sharing(state: &State, draft: &mut Draft<'_>, guest: &Guest, node: NodeId) {
+    let lacks_only_space = |found: &NodeVerdict| {
+        let may_share = |volume: &Volume| {
+            shares_blocks(state, found.node, volume.pool)
+                && !siblings(state, volume, node, volume.pool).is_empty()
+        };
+        matches!(&found.verdict, Verdict::Rejected(all) if all.iter().all(|one| matches!(one, Rejection::PoolSpace { .. })))
+            && state
+                .replicated_volumes(guest)
+                .any(|(volume, _)| may_share(volume))
+    };
+    if let Some(blocker) = draft
+        .plan
+        .blocked
+        .last_mut()
+        .filter(|one| one.guest == guest.id)
+        && explain(state, &draft.inventory, guest, Purpose::Move)
+            .nodes
+            .iter()
+            .any(lacks_only_space)
+    {
+        let mut error = blocker.error.clone();
+        error.message = format!(
+            "it may fit once related disks share their blocks on the target; at full size, {}",
+            error.message
+        );
+        blocker.error = truncate_error(error);
     }
 }
