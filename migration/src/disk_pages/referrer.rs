@@ -102,9 +102,12 @@ impl Referrer {
         while let Some((_, pages)) = self.answered.pop_front_if(|(at, _)| *at + RECENT < now) {
             self.answered_pages -= pages;
         }
+        // The kernel may read ahead by several MiB. A slow disk has the second half of the round to finish that.
+        let is_early = || self.round.queue().left().count() > self.round.content_pages();
         self.has_groups
             && self.unanswered.len() < MAX_REQUESTS
             && self.unanswered_pages() + self.request_pages() <= self.window_pages()
+            && (is_useful || is_early())
     }
 
     const fn window_pages(&self) -> usize {

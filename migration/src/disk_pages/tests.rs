@@ -315,6 +315,19 @@ fn a_disk_of_any_speed_is_left_with_little_work_when_the_link_finishes() {
 }
 
 #[test]
+fn a_disk_that_is_far_slower_than_the_link_gets_no_requests_late_in_the_round() {
+    let (world, round) = (World::new(), UnderWay::of(1, PageSet::full(PAGES)));
+    let (disks, digests) = (world.disks[0].clone(), world.digests[0].clone());
+    let mut referrer = Referrer::new(round.clone(), world.source.clone(), disks, digests);
+    for (sent, is_due) in [(PAGES / 8, true), (PAGES / 4 * 3, false)] {
+        while round.content_pages() < sent {
+            round.note_content(round.take(&*world.source).iter().map(|run| run.1).sum());
+        }
+        assert_eq!(referrer.poll(Duration::from_secs(1)), is_due);
+    }
+}
+
+#[test]
 fn an_encrypted_disk_is_only_sampled() {
     let mut world = World::new();
     world.disks[1]

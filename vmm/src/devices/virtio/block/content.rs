@@ -162,11 +162,15 @@ impl DiskContent {
         self.mirror.is_some() || self.disk.is_coherent()
     }
 
-    /// Fills `bytes` from byte `offset` on.
+    /// Fills `bytes` from byte `offset` on. A short read starts no new readahead, which would keep a slow disk busy for seconds.
     ///
     /// # Errors
     /// The kernel's error, also if the range is not inside the disk.
     pub fn read_at(&self, offset: u64, bytes: &mut [u8]) -> io::Result<()> {
+        const LONG_READ_BYTES: usize = 1 << 20;
+        if bytes.len() < LONG_READ_BYTES {
+            self.disk.prefetch(offset, bytes.len() as u64);
+        }
         self.disk.read_exact_at(bytes, offset)
     }
 

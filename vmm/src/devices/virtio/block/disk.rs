@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use godwit_holes::HoleProbe;
-use rustix::fs::{FallocateFlags, OFlags, fallocate, fcntl_getfl, fcntl_setfl};
+use rustix::fs::{Advice, FallocateFlags, OFlags, fadvise, fallocate, fcntl_getfl, fcntl_setfl};
 use rustix::io::retry_on_intr;
 
 use super::config::{BlockConfig, CacheMode, ID_BYTES, SECTOR_BYTES};
@@ -376,6 +376,16 @@ impl Disk {
         self.file.read_exact_at(aligned.bytes_mut(), offset)?;
         buffer.copy_from_slice(aligned.bytes());
         Ok(())
+    }
+
+    /// Begins to read exactly this range into the page cache, so that a read of it starts no readahead.
+    pub(super) fn prefetch(&self, offset: u64, len: u64) {
+        if self.direct().is_none()
+            && let Some(len) = std::num::NonZero::new(len)
+        {
+            // The read reports any error.
+            let _ = fadvise(&self.file, offset, Some(len), Advice::WillNeed);
+        }
     }
 
     /// Whether a read always returns what was last written, by any host.
