@@ -15,9 +15,9 @@ use crate::logic::workload::{Check, Dirty, Place, Workload};
 use crate::pci::Pci;
 use crate::platform::Machine;
 use crate::tasks::{
-    BalloonTask, BlkBenchTask, BlkTask, CacheTask, ChaseTask, CheckTask, ConsoleTask, DirtyTask, Finish,
-    Heartbeat, HotPlugTask, LedgerTask, NetTask, PanicTask, RegsTask, RngTask, Site, Task, TpmTask,
-    WatchdogTask,
+    BalloonTask, BlkBenchTask, BlkTask, CacheTask, ChaseTask, CheckTask, ConsoleTask, DirtyTask,
+    Finish, Heartbeat, HotPlugTask, LedgerTask, NetTask, PanicTask, RegsTask, RngTask, Site, Task,
+    TpmTask, WatchdogTask,
 };
 use crate::virtio::Refused;
 use crate::{paging, schedule, smp};

@@ -176,7 +176,12 @@ impl Disk {
 
     /// Sends the request; [`Self::kick`] tells the device.
     pub fn submit(&mut self, slot: u16, operation: Operation, index: u64) {
-        self.submit_at(slot, operation, index, self.data + u64::from(slot) * self.block);
+        self.submit_at(
+            slot,
+            operation,
+            index,
+            self.data + u64::from(slot) * self.block,
+        );
     }
 
     /// As [`Self::submit`], with the data at this address instead of in the slot's buffer.

@@ -38,7 +38,14 @@ pub struct CacheTask {
 impl CacheTask {
     pub fn new(site: &mut Site<'_>, options: Cache) -> Result<Self, Refused> {
         let depth = (MAX_DEPTH as u32 * 4096 / options.block).max(2) as u16;
-        let disk = Disk::open(site, options.device, options.block, depth, options.size, false)?;
+        let disk = Disk::open(
+            site,
+            options.device,
+            options.block,
+            depth,
+            options.size,
+            false,
+        )?;
         let block_pages = u64::from(options.block) / PAGE;
         if disk.blocks * block_pages > site.free.pages() / 16 * 15 {
             return Err("no-memory");
@@ -67,14 +74,25 @@ impl CacheTask {
                 return Next::Interrupt;
             }
             self.is_loaded = true;
-            line!(cpu, "cache-loaded pages={} errors={}", self.span.pages(), self.errors);
+            line!(
+                cpu,
+                "cache-loaded pages={} errors={}",
+                self.span.pages(),
+                self.errors
+            );
         }
         // The first pass has no limit, so that the sum is known before any migration.
-        let due = if self.expected.is_some() { self.rate.due(now) } else { u64::MAX };
+        let due = if self.expected.is_some() {
+            self.rate.due(now)
+        } else {
+            u64::MAX
+        };
         for _ in 0..due.min(VERIFY_PAGES) {
             self.verify_next(cpu, now);
         }
-        self.expected.and_then(|_| self.rate.next(now)).map_or(Next::Busy, Next::At)
+        self.expected
+            .and_then(|_| self.rate.next(now))
+            .map_or(Next::Busy, Next::At)
     }
 
     /// Returns whether all requests are complete.
@@ -91,7 +109,9 @@ impl CacheTask {
             && let Some(slot) = self.disk.take()
         {
             match self.submitted.checked_sub(blocks) {
-                Some(nth) => self.disk.submit(slot, Operation::Write, nth * self.options.overwrite),
+                Some(nth) => self
+                    .disk
+                    .submit(slot, Operation::Write, nth * self.options.overwrite),
                 None => self.transfer(slot, self.submitted),
             }
             self.submitted += 1;
@@ -121,14 +141,22 @@ impl CacheTask {
 
     fn verify_next(&mut self, cpu: &CpuBlock, now: u64) {
         let sum = self.sum;
-        self.sum = self.words(self.cursor).iter().fold(sum, |sum, word| sum.rotate_left(1).wrapping_add(*word));
+        self.sum = self
+            .words(self.cursor)
+            .iter()
+            .fold(sum, |sum, word| sum.rotate_left(1).wrapping_add(*word));
         self.cursor += 1;
         self.rate.done(1);
         if self.cursor == self.span.pages() {
             self.wrong += u64::from(*self.expected.get_or_insert(self.sum) != self.sum);
             (self.cursor, self.sum, self.passes) = (0, 0, self.passes + 1);
             self.rate.start(now);
-            line!(cpu, "cache passes={} wrong={} time_ns={now}", self.passes, self.wrong);
+            line!(
+                cpu,
+                "cache passes={} wrong={} time_ns={now}",
+                self.passes,
+                self.wrong
+            );
         }
     }
 
