@@ -42,6 +42,8 @@ pub struct Options {
     pub switch_timeout: Duration,
     /// How long the source redials a cut link after the relinquish; default 300 s.
     pub recovery_window: Duration,
+    /// Whether to end after the first round with [`ErrorCode::OnlyForecast`], for a target that retains the memory; default no.
+    pub copies_only: bool,
 }
 
 /// How vCPUs are throttled, in percent of their time.
@@ -87,6 +89,7 @@ impl Default for Options {
             prepare_timeout: Duration::from_secs(60),
             switch_timeout: Duration::from_secs(10),
             recovery_window: Duration::from_secs(300),
+            copies_only: false,
         }
     }
 }

@@ -267,6 +267,8 @@ pub struct Receipt {
     pub memory_bytes: u64,
     /// The memory that the target read from its disks instead of the link, in bytes.
     pub from_disk_bytes: u64,
+    /// Whether the target had an earlier copy of the memory, so that only changes were sent.
+    pub retained_memory: bool,
     /// The size of the local disks that were copied for the migration, in bytes.
     pub disk_bytes: u64,
     /// Bytes sent, by kind of page data.

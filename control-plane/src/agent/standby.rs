@@ -4,6 +4,7 @@
 //! |---|---|
 //! | the standby listens | `Protect` |
 //! | a checkpoint was acknowledged | propose `Arm` |
+//! | a drain has asked for a switchover | `SwitchOver` |
 //! | the stream has ended | propose `Drop`; if the standby is better connected or asked to take over, only after it had time to |
 //! | the log has removed the standby | `Release` |
 //! | the process has died | report that only after the standby had time to take over |
@@ -216,6 +217,9 @@ impl Look<'_> {
             match &status.phase {
                 StandbyPhase::Protected if !standby.is_armed => {
                     self.change_standby(desired, standby, StandbyChange::Arm);
+                }
+                StandbyPhase::Protected if standby.switches_over => {
+                    self.request(desired, StandbyRequest::SwitchOver);
                 }
                 phase @ StandbyPhase::Ended(error) if self.may_drop(desired, standby, phase) => {
                     self.drop_standby(desired, standby, error.clone());

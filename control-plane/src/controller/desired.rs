@@ -60,7 +60,9 @@ fn desired_volume(state: &State, node: NodeId, volume: &Volume) -> Option<Desire
         pools,
         resync_rate: match guest.and_then(|guest| state.migration_of(guest)) {
             Some(migration) => state.disk_copy_rate(migration),
-            None => Some(state.settings().replication.resync_rate).filter(|rate| *rate > 0),
+            None => state
+                .prepared_copy_rate(volume)
+                .or(Some(state.settings().replication.resync_rate).filter(|rate| *rate > 0)),
         },
         may_erase: volume.erasing || state.is_primary_working(replication),
     })

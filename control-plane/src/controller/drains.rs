@@ -64,6 +64,7 @@ pub fn needs_space(state: &State) -> bool {
         .any(|guest| has_local_volumes(state, guest))
         || super::rebalance::needs_space(state)
         || super::evacuation::needs_space(state)
+        || super::preparations::next_of_roll(state).is_some()
 }
 
 impl Controller {
@@ -95,6 +96,8 @@ impl Controller {
             operation.is_some_and(|operation| !operation.state.is_finished())
         });
         self.blocked_since
+            .retain(|id, _| drains.iter().any(|drain| drain.id == *id));
+        self.switchovers
             .retain(|id, _| drains.iter().any(|drain| drain.id == *id));
         if !drains.is_empty() || !returning.is_empty() {
             let failures = failures(state);
@@ -131,6 +134,7 @@ impl Controller {
             }
         }
         let planned = state.plan_of(drain.id);
+        later.extend(self.switch_over(tick, drain, planned));
         if self.space.is_none() || self.volume_blocker.is_some() {
             for guest in remaining().filter(|guest| has_local_volumes(state, guest)) {
                 if later.insert(guest.id)
@@ -144,10 +148,14 @@ impl Controller {
         let unmeasured = Space::default();
         let space = self.space.as_ref().unwrap_or(&unmeasured);
         let mut round = plan::drain_round(state, space, node, planned, &later);
-        if space.is_sharing() && !round.plan.blocked.is_empty() {
-            round.plan.blocked = plan::drain_round(state, &unmeasured, node, planned, &later)
+        if !round.plan.blocked.is_empty()
+            && let Some(space) = space.after_sharing(state)
+        {
+            let lasting = plan::drain_round(state, &space, node, planned, &later)
                 .plan
                 .blocked;
+            let is_lasting = |one: &Blocker| lasting.iter().any(|other| other.guest == one.guest);
+            round.plan.blocked.retain(is_lasting);
         }
         self.park_blocked(tick, drain, (&round.plan.blocked, given_up));
         let terms = planned.map_or_else(Terms::default, |plan| plan.terms.clone());

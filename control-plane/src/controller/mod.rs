@@ -31,11 +31,13 @@ mod jobs;
 mod migrations;
 mod parking;
 mod patience;
+mod preparations;
 mod rebalance;
 mod replicas;
 mod restarts;
 mod scrubs;
 mod standbys;
+mod switchovers;
 #[cfg(test)]
 mod tests;
 
@@ -99,6 +101,8 @@ pub struct Controller {
     repairs: replicas::Repairs,
     standbys: standbys::Standbys,
     evacuations: evacuation::Evacuations,
+    expiries: preparations::Expiries,
+    switchovers: switchovers::Deadlines,
     /// When each drain's blockers were last reported.
     blockers_told: BTreeMap<OperationId, Duration>,
     /// Since when each VM has blocked a drain that may shut it down.
@@ -156,6 +160,8 @@ impl Controller {
             repairs: replicas::Repairs::default(),
             standbys: standbys::Standbys::default(),
             evacuations: evacuation::Evacuations::default(),
+            expiries: preparations::Expiries::default(),
+            switchovers: BTreeMap::new(),
             blockers_told: BTreeMap::new(),
             blocked_since: BTreeMap::new(),
             tell_at: None,
@@ -338,6 +344,7 @@ impl Controller {
             self.repair(&mut tick);
             self.evacuate(&mut tick);
             self.drain(&mut tick);
+            self.prepare_drains(&mut tick);
             self.rebalance(&mut tick);
             self.assign_standbys(&mut tick);
         }
@@ -375,6 +382,7 @@ impl Controller {
             self.repairs.wake_at,
             self.standbys.wake_at,
             self.evacuations.wake_at,
+            self.expiries.wake_at,
             self.boots.wake_at,
         ];
         timers.into_iter().flatten().min()

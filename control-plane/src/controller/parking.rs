@@ -37,11 +37,9 @@ impl Controller {
         let has_no_target = |one: &Blocker| one.error.code() == ErrorCode::Unschedulable;
         // Unlike a round, this plan does not skip busy VMs or rule out busy targets.
         let unmeasured = Space::default();
-        let space = self
-            .space
-            .as_ref()
-            .filter(|space| !space.is_sharing())
-            .unwrap_or(&unmeasured);
+        let measured = self.space.as_ref().unwrap_or(&unmeasured);
+        let shared = measured.after_sharing(state);
+        let space = shared.as_ref().unwrap_or(measured);
         let planned = plan::evacuate(state, space, node, false);
         let is_idle = state.inventory().migrations() == 0;
         let blocked = blocked.iter().filter(|one| is_idle || !has_no_target(one));

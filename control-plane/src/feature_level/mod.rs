@@ -13,7 +13,7 @@ use godwit_proto::cluster::{
     BackupCommand, ClusterCommand, Command, FeatureLevel, GuestCommand, GuestControl,
     HealthCommand, HostFinding, Identity, Image, Job, MigrationCommand, MigrationReason, Node,
     NodeCommand, NodeProcessor, NotifyCommand, Object, RaiseLevel, Rebalance, ReplicaChange,
-    SecurityGroup, SecurityGroupCommand, Task, WriterReport,
+    SecurityGroup, SecurityGroupCommand, StandbyChange, Task, WriterReport,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::NodeId;
@@ -79,6 +79,9 @@ pub fn requirement(state: &State, command: &Command) -> Option<Requirement> {
                 (FeatureLevel::HEALTH, "verifying data against its digests")
             }
             ReplicaChange::Yield(..) => (FeatureLevel::HEALTH, "ending a copy in a full pool"),
+            ReplicaChange::Shared(..) => {
+                (FeatureLevel::HEALTH, "sharing the blocks of a new replica")
+            }
             ReplicaChange::CancelScrub => (FeatureLevel::OPERATIONS, "canceling a scrub"),
             ReplicaChange::ClearDamage => (FeatureLevel::OPERATIONS, "clearing a volume's damage"),
             _ => (FeatureLevel::COMMITTED, "replicating a volume"),
@@ -133,9 +136,12 @@ pub fn requirement(state: &State, command: &Command) -> Option<Requirement> {
             STOP_BLOCKED
         }
         Command::Guest(GuestCommand::Control { control, .. })
-            if matches!(**control, GuestControl::Standby(_)) =>
+            if let GuestControl::Standby(command) = &**control =>
         {
-            (FeatureLevel::OPERATIONS, "a standby")
+            match command.change {
+                StandbyChange::SwitchOver => (FeatureLevel::HEALTH, "a switchover in a drain"),
+                _ => (FeatureLevel::OPERATIONS, "a standby"),
+            }
         }
         Command::SecurityGroup(_) => SecurityGroup::REQUIRES.unwrap_or(NOTHING),
         Command::Backup(_) => Job::REQUIRES.unwrap_or(NOTHING),
@@ -148,6 +154,9 @@ pub fn requirement(state: &State, command: &Command) -> Option<Requirement> {
             FeatureLevel::OPERATIONS,
             "storing the grace period of a stop",
         ),
+        Command::Node(NodeCommand::PrepareDrain { .. }) => {
+            (FeatureLevel::HEALTH, "preparing a drain")
+        }
         Command::Node(NodeCommand::OwnCordon { .. }) => {
             (FeatureLevel::OPERATIONS, "storing the cause of a cordon")
         }

@@ -34,6 +34,10 @@ fn violation(state: &State, volume: &Volume, replication: &Replication) -> Optio
     let owner = guest.and_then(|guest| guest.ownership.runners().next());
     let locations: BTreeSet<_> = replicas.iter().map(|one| (one.node, one.pool)).collect();
     let next = successor.and_then(|next| replication.replica(next.replica));
+    let migration = guest.and_then(|guest| state.migration_of(guest));
+    let is_orphan = |one: &VolumeReplica| {
+        one.replaces.is_some() && migration.is_none() && !state.is_prepared_replica(volume, one)
+    };
     Some(
         if (volume.node, volume.pool) != (Some(primary.node), primary.pool) {
             "its node or pool is not the primary's"
@@ -49,6 +53,8 @@ fn violation(state: &State, volume: &Volume, replication: &Replication) -> Optio
             "the terms are out of order"
         } else if replication.is_handover_open && !next.is_some_and(VolumeReplica::is_in_sync) {
             "a replica that is not in sync may take over"
+        } else if replicas.iter().any(is_orphan) {
+            "it has a temporary replica without a migration or a preparation"
         } else if locations.len() < replicas.len() || replicas.len() > Replication::MAX_REPLICAS {
             "it has duplicate or too many replicas"
         } else {

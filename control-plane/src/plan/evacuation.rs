@@ -11,6 +11,7 @@ use super::drain::{of_node, source_blocker};
 use super::drained_volumes::{DrainedVolume, drained_volumes};
 use super::horizon::Horizon;
 use super::node_loss::{Survival, survival_with};
+use super::standby::switchover_target;
 use crate::scheduler::{NodeVerdict, Purpose, Rejection, Space, Verdict, explain};
 use crate::state::{State, truncate_error};
 use crate::volumes::{shares_blocks, siblings};
@@ -22,6 +23,8 @@ pub struct Evacuation {
     pub moves: Vec<Evacuated>,
     /// Guests that have no other place, with the reason.
     pub blocked: Vec<Blocker>,
+    /// Those of them that lack only space, which sharing may free (REP-35).
+    pub may_fit: Vec<GuestId>,
     /// What the cluster could lose while the node is empty.
     pub after: Survival,
     /// The volumes with a replica on the node.
@@ -60,7 +63,7 @@ pub fn evacuate_with(
     let mut draft = Draft::with_space(state, space);
     draft.inventory.close(node);
     draft.inventory.unlimited();
-    let mut planned = Vec::new();
+    let (mut planned, mut may_fit) = (Vec::new(), Vec::new());
     let mut moved = BTreeMap::new();
     let mut guests = of_node(state, node);
     if state.supports_offline_migration() {
@@ -93,12 +96,16 @@ pub fn evacuate_with(
             draft.plan.blocked.push(blocker);
             continue;
         }
-        let Some(target) = draft.target(guest) else {
+        let standby = switchover_target(state, guest);
+        let Some(target) = standby.or_else(|| draft.target(guest)) else {
             draft.block(guest, guest, Purpose::Move);
-            note_sharing(state, &mut draft, guest, node);
+            may_fit.extend(note_sharing(state, &mut draft, guest, node).then_some(guest.id));
             continue;
         };
         let reason = match reasons {
+            true if standby.is_some() => "it switches over to its standby".into(),
+            true if state.is_prepared_for(guest, target) => "prepared".into(),
+            true if state.prepared_target(guest) == Some(target) => "being prepared".into(),
             true => explain(state, &draft.inventory, guest, Purpose::Move).why_chosen(),
             false => String::new(),
         };
@@ -125,12 +132,14 @@ pub fn evacuate_with(
         volumes: drained_volumes(state, space, node, &planned, move_replicas),
         moves: planned,
         blocked: draft.plan.blocked,
+        may_fit,
         after,
     }
 }
 
 /// A plan cannot know how many blocks a VM's disks will share on the target (REP-35), so their lack of space is not certain.
-fn note_sharing(state: &State, draft: &mut Draft<'_>, guest: &Guest, node: NodeId) {
+/// Returns whether that applies to the VM that was blocked last.
+fn note_sharing(state: &State, draft: &mut Draft<'_>, guest: &Guest, node: NodeId) -> bool {
     let lacks_only_space = |found: &NodeVerdict| {
         let may_share = |volume: &Volume| {
             shares_blocks(state, found.node, volume.pool)
@@ -157,5 +166,7 @@ fn note_sharing(state: &State, draft: &mut Draft<'_>, guest: &Guest, node: NodeI
             error.message
         );
         blocker.error = truncate_error(error);
+        return true;
     }
+    false
 }

@@ -14,6 +14,7 @@ mod ha_reserve;
 mod horizon;
 mod host_faults;
 mod node_loss;
+mod preparation;
 mod protection;
 pub mod rebalance;
 mod replicas;
@@ -41,11 +42,12 @@ pub use failover::{fail_over, fail_over_except, releases};
 pub use ha_reserve::{check_room, check_room_to_drain, check_room_to_start};
 pub use host_faults::{misplaced, relocate, why_stranded};
 pub use node_loss::{Survival, last_replicas, survival};
+pub use preparation::{prepared_moves, prepared_moves_of_roll};
 pub use protection::{Protection, survives_node_loss};
 pub(crate) use replicas::replica_fault;
 pub use replicas::{MAX_COPIES_PER_NODE, ReplicaFacts, ReplicaPlan, replicas};
 pub use restart::restart;
-pub use standby::drained_standbys;
+pub use standby::{drained_standbys, switchover_target};
 pub(crate) use standby::{reserve_standby, standby_node, standby_obstacle};
 
 /// The maximum number of steps in a plan.
@@ -155,8 +157,12 @@ impl<'a> Draft<'a> {
                 return Some(node);
             }
         }
-        let demand = Demand::new(self.state, &self.inventory, guest, Purpose::Move);
-        self.scheduler.choose(&self.inventory, &demand)
+        let prepared = self.state.prepared_target(guest);
+        let prepared = prepared.filter(|target| self.refusal(guest, *target).is_none());
+        prepared.or_else(|| {
+            let demand = Demand::new(self.state, &self.inventory, guest, Purpose::Move);
+            self.scheduler.choose(&self.inventory, &demand)
+        })
     }
 
     /// Why `target` cannot take a running guest. `None` if it can.

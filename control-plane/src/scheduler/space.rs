@@ -30,7 +30,8 @@ pub struct Space {
     incoming: BTreeMap<(NodeId, u64), u64>,
     /// The new replicas that `incoming` includes.
     reserved: BTreeSet<(NodeId, VolumeId)>,
-    is_sharing: bool,
+    /// The nodes on which sharing was about to free space when the measurement began.
+    freeing: BTreeSet<NodeId>,
 }
 
 /// A volume that a migration copies.
@@ -171,12 +172,27 @@ impl Space {
         let volumes = space.volumes.iter();
         let volumes = volumes.filter_map(|(id, bytes)| Some(((node, id.parse().ok()?), *bytes)));
         self.allocated.extend(volumes);
-        self.is_sharing |= space.is_sharing;
     }
 
-    /// Whether a node may be about to free space (REP-35). Until then, a lack of it is no reason to give up.
-    pub(crate) const fn is_sharing(&self) -> bool {
-        self.is_sharing
+    /// As [`Space::at`], for measurements that are compared with later states.
+    #[must_use]
+    pub fn before(state: &State) -> Self {
+        Self {
+            freeing: state.freeing_space().map(|(node, _)| node).collect(),
+            ..Self::at(state.revision())
+        }
+    }
+
+    /// These measurements without the nodes on which sharing is about to free space (REP-35), where a lack of it is no
+    /// reason to give up yet. `None` if there are no such nodes.
+    pub(crate) fn after_sharing(&self, state: &State) -> Option<Self> {
+        let mut freeing = self.freeing.clone();
+        freeing.extend(state.freeing_space().map(|(node, _)| node));
+        (!freeing.is_empty()).then(|| {
+            let mut space = self.clone();
+            space.pools.retain(|(node, _), _| !freeing.contains(node));
+            space
+        })
     }
 
     /// The state's inventory with these measurements, less what migrations in progress still need.

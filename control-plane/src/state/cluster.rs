@@ -135,7 +135,8 @@ impl State {
         reason: &str,
     ) -> Result<ObjectRef, Refusal> {
         check::text("reason", reason)?;
-        if let Some(result) = self.cancel_restore(id) {
+        let canceled = self.cancel_restore(id);
+        if let Some(result) = canceled.or_else(|| self.cancel_preparation(context, id)) {
             return result;
         }
         let OperationKind::Drain { node } = self.want_operation(id)?.kind;

@@ -120,6 +120,9 @@ impl State {
                 self.list_drain(*node, *operation);
                 Ok(object)
             }
+            NodeCommand::PrepareDrain { node, change } => {
+                self.apply_preparation(context, *node, change)
+            }
             NodeCommand::Remove { node, force } => self.remove_node(context, *node, *force),
         }
     }
@@ -177,6 +180,7 @@ impl State {
             findings: Vec::new(),
             conditions: Vec::new(),
             missed_baseline: None,
+            preparation: None,
         });
         self.rename_node(context, &mut node, &report.name);
         node.meta.generation = node.meta.generation.next();

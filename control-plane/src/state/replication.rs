@@ -215,6 +215,16 @@ impl State {
             let primary = replication.writer.replica;
             add(self, &mut replication, target, context.now).replaces = Some(primary);
         }
+        // A preparation keeps its replicas as a migration does, also while the VM is upgraded in place.
+        let prepared = guest
+            .filter(|guest| self.migration_of(guest).is_none_or(Migration::is_in_place))
+            .and_then(|guest| self.prepared_target(guest))
+            .filter(|node| {
+                replication
+                    .on(*node)
+                    .is_some_and(|one| one.replaces.is_some())
+            });
+        let target = prepared.or(target);
         if !replication.is_plain() {
             follow_owner(&mut replication, owner);
             if crate::volumes::exposes_seeds(&volume, &replication) {
@@ -274,7 +284,8 @@ impl State {
                 .as_ref()
                 .is_some_and(|before| before.wanted < *wanted)
         });
-        volume.replication = Some(Box::new(replication));
+        volume.replication = Some(Box::new(replication.clone()));
+        self.list_sharing(&mut volume, before.as_deref(), &replication);
         volume.meta.revision = context.revision;
         self.volumes.put(volume);
         self.changed(context, ObjectRef::Volume(id));

@@ -106,6 +106,7 @@ impl State {
                     inherited_id: None,
                     restored_from: None,
                     backup: None,
+                    sharing: Vec::new(),
                 };
                 self.create_volume(context, volume)
             }

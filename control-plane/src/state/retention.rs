@@ -272,6 +272,7 @@ impl State {
             inherited_id: None,
             restored_from: None,
             backup: None,
+            sharing: Vec::new(),
         };
         if volume.project() != copy.project() {
             return Err(Refusal::invalid(

@@ -59,7 +59,8 @@ const UNHURRIED_ROUND: u32 = 1;
 /// The seed for the digests of a migration. If the offer names a retained copy, it is the seed of that
 /// copy's digests (MIG-79); else it is derived from the migration's id, which is random and unknown to
 /// guests.
-pub(crate) fn digest_seed(offer: &Offer) -> DigestSeed {
+#[must_use]
+pub fn digest_seed(offer: &Offer) -> DigestSeed {
     if let Some(retained) = &offer.retained {
         return DigestSeed(retained.digest_seed);
     }

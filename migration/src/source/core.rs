@@ -70,6 +70,8 @@ pub(super) struct Core {
     pub(super) forecast: Option<Forecast>,
     /// Whether the target can run the guest before its memory is there.
     pub(super) post_copy: bool,
+    /// Whether the target starts from a retained copy.
+    pub(super) retained: bool,
     request: Request,
     eta: Eta,
     phases: Vec<PhaseTime>,
@@ -104,6 +106,7 @@ impl Core {
             survey: None,
             forecast: None,
             post_copy: false,
+            retained: false,
             request,
             eta: Eta::default(),
             phases: Vec::new(),
@@ -385,6 +388,7 @@ impl Core {
             rounds_total: self.rounds.last().map_or(0, |last| last.round),
             memory_bytes: self.offer.pages.saturating_mul(PAGE_BYTES as u64),
             from_disk_bytes: self.from_disk_pages * PAGE_BYTES as u64,
+            retained_memory: self.retained,
             disk_bytes: 0,
             bytes: self.bytes,
             // The driver fills this in.

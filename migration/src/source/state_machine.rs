@@ -277,7 +277,7 @@ fn offering(deadline: Duration, event: Event, core: &mut Core) -> Phase {
                     .with_fix("allow userfaultfd on the target, or use pre-copy"),
                 );
             }
-            core.post_copy = accept.post_copy;
+            (core.post_copy, core.retained) = (accept.post_copy, accept.retained);
             if let Some(mut scope) = core.survey {
                 if !accept.reads_disks {
                     scope.on_disk = OnDisk::default();
@@ -350,6 +350,10 @@ impl Copying {
                 CopyStep::AwaitingAck { sent, at },
                 Event::Control(FromTarget::RoundAck { round }),
             ) if round == core.progress.round => {
+                if core.options.copies_only {
+                    let text = "only the memory was copied; the VM was not migrated";
+                    return core.stay(CodedError::new(ErrorCode::OnlyForecast, text));
+                }
                 core.round_trip = core.round_trip.min(core.now - at);
                 core.out.push(Command::CollectDirty);
                 let acked = core.now;

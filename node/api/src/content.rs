@@ -140,6 +140,7 @@ fn plan(
         inherited_id: None,
         restored_from: None,
         backup: None,
+        sharing: Vec::new(),
     };
     let checked = state.check_new_volume(&volume);
     checked.map_err(|refusal| refusal.to_coded_error())?;

@@ -271,6 +271,7 @@ fn disk_definition(state: &State, disk: &VolumeAttachment) -> DiskDefinition {
         content: _,
         holder: _,
         backup: _,
+        sharing: _,
     }) = state.volume(disk.volume)
     else {
         return found;

@@ -3,7 +3,7 @@
 use godwit_control_plane::plan::{self, DrainedVolume, Evacuation};
 use godwit_control_plane::state::State;
 use godwit_proto::api::DrainEffect;
-use godwit_proto::cluster::{Blocker, Guest, NodeState, Scheduling};
+use godwit_proto::cluster::{Guest, NodeState, Scheduling};
 use godwit_proto::id::NodeId;
 
 use crate::cluster::ClusterStatus;
@@ -61,18 +61,23 @@ pub(crate) fn warnings(state: &State, status: &ClusterStatus, node: NodeId) -> V
 }
 
 /// The VMs that `--stop-blocked` would shut down, or has left on `node`.
-pub(crate) fn blocked_warnings(state: &State, node: NodeId, blocked: &[Blocker]) -> Vec<String> {
+pub(crate) fn blocked_warnings(state: &State, node: NodeId, planned: &Evacuation) -> Vec<String> {
     let name = named_node(state, node).name;
     let can_stop = state.has_level_4() && state.holds_lease(node);
-    let running = state
+    let (may_fit, running): (Vec<_>, Vec<_>) = state
         .guests_on(node)
-        .filter(|vm| can_stop && blocked.iter().any(|one| one.guest == vm.id));
+        .filter(|vm| can_stop && planned.blocked.iter().any(|one| one.guest == vm.id))
+        .partition(|vm| planned.may_fit.contains(&vm.id));
     let (restarting, stopped): (Vec<_>, Vec<_>) = state
         .parked_on(node)
         .partition(|vm| vm.controls.parked.is_some_and(|parked| parked.restarts));
     let groups = [
         (
-            running.collect(),
+            may_fit,
+            "these VMs migrate only if the disks before them free enough space by sharing their blocks".into(),
+        ),
+        (
+            running,
             format!(
                 "these VMs block the drain, unless --stop-blocked shuts them down until node {name} is uncordoned"
             ),
@@ -122,14 +127,14 @@ pub(crate) fn standby_warnings(state: &State, node: NodeId, planned: &Evacuation
         (
             migrating.filter(|vm| vm.standby().is_some()).collect(),
             format!(
-                "these VMs lose their standbys when they migrate, and get new ones only if a node other than {name} has the memory and in-sync replicas"
+                "these VMs have no standbys after they have moved, and get new ones only if a node other than {name} has the memory and in-sync replicas"
             ),
         ),
     ])
 }
 
 /// A warning for each group that has VMs.
-fn name_vms(groups: [(Vec<&Guest>, String); 3]) -> Vec<String> {
+fn name_vms<const N: usize>(groups: [(Vec<&Guest>, String); N]) -> Vec<String> {
     groups
         .into_iter()
         .filter(|(vms, _)| !vms.is_empty())

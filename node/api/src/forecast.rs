@@ -25,9 +25,12 @@ const TELLING_PAGES: u64 = 4096;
 /// Earlier moves, the latest first.
 pub(super) struct PastMoves(Vec<PastMove>);
 
+#[derive(Clone)]
 struct PastMove {
     guest: GuestId,
     link: (NodeId, NodeId),
+    /// Whether its target had a copy of the memory, which makes it no guide to other migrations.
+    sent_changes: bool,
     /// Pages a second of the first round, which sends all memory.
     rate: f64,
     /// Bytes on the wire for each of them.
@@ -49,6 +52,8 @@ struct Receipt {
     phases: Vec<Phase>,
     #[serde(default)]
     bytes: BTreeMap<String, u64>,
+    #[serde(default)]
+    retained_memory: bool,
 }
 
 #[derive(Deserialize)]
@@ -82,7 +87,8 @@ impl PastMoves {
 
     /// The best speed of the latest migrations, because some had a bandwidth limit. `None` before anything was measured.
     pub(super) fn rates(&self) -> Option<CopyRates> {
-        let memory = self.0.iter().map(|past| past.rate).reduce(f64::max)? * PAGE_BYTES as f64;
+        let complete = self.0.iter().filter(|past| !past.sent_changes);
+        let memory = complete.map(|past| past.rate).reduce(f64::max)? * PAGE_BYTES as f64;
         let disk = self
             .0
             .iter()
@@ -90,6 +96,14 @@ impl PastMoves {
             .reduce(f64::max)
             .unwrap_or(memory);
         Some(CopyRates { memory, disk })
+    }
+
+    /// The moves that tell something about one whose target does, or does not, have a copy of the memory. Without any of the
+    /// former kind, complete ones give an upper bound.
+    pub(super) fn like(&self, sends_changes: bool) -> Self {
+        let wanted = sends_changes && self.0.iter().any(|past| past.sent_changes);
+        let alike = self.0.iter().filter(|past| past.sent_changes == wanted);
+        Self(alike.cloned().collect())
     }
 
     /// Forecasts the migration of a VM with this much memory, and `disk_bytes` to copy first while it writes to its disks at
@@ -173,6 +187,7 @@ fn read(migration: &Migration) -> Option<PastMove> {
     Some(PastMove {
         guest: migration.guest,
         link: (migration.source, migration.target),
+        sent_changes: receipt.retained_memory,
         rate: first.pages as f64 / seconds,
         page_bytes: first.bytes.values().sum::<u64>() as f64 / first.pages as f64,
         disk_rate: (disk_bytes >= TELLING_PAGES * PAGE_BYTES && disks_ms > 0.0)
@@ -212,6 +227,7 @@ mod tests {
         let past = |of: u8, rate: f64| PastMove {
             guest: guest(of),
             link: (node(1), node(2)),
+            sent_changes: false,
             rate,
             page_bytes: 2048.0,
             disk_rate: (of == 2).then_some(1e8),

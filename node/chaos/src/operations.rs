@@ -6,8 +6,8 @@ use std::time::Duration;
 use godwit_client::Client;
 use godwit_lab::SECOND_POOL;
 use godwit_proto::api::{
-    Guest, Node, OperationRecord, OperationStatus, RequestedMove, Scheduling, StartRebalance,
-    Volume,
+    Guest, Node, OperationRecord, OperationStatus, PrepareDrain, RequestedMove, Scheduling,
+    StartRebalance, Volume,
 };
 use godwit_proto::cluster::{MoveReason, OperationType};
 use godwit_proto::codes::{CodedError, ErrorCode};
@@ -69,6 +69,13 @@ impl Workload {
             for record in api.list::<OperationRecord>().wait()?.items {
                 match record.state {
                     OperationStatus::Running if may_outlast_check(&record) => {}
+                    // It would last for a day, and its extra replicas would fail the other checks.
+                    OperationStatus::Running
+                        if record.kind == OperationType::DrainPreparation.name() =>
+                    {
+                        api.cancel_operation_record(&record.id).wait()?;
+                        open.push(describe(&record));
+                    }
                     OperationStatus::Running => open.push(describe(&record)),
                     _ => self.count(record),
                 }
@@ -170,6 +177,30 @@ pub(crate) fn request(api: &Client, name: &str, request: Request) -> Result<Stri
         }
     }
     Ok(String::new())
+}
+
+/// With a `timeout`, waits until every VM on the node is prepared.
+pub(crate) fn prepare_drain(
+    target: &mut impl Target,
+    node: &str,
+    bandwidth_cap: Option<u64>,
+    timeout: Option<Duration>,
+) -> Result<String, Failure> {
+    let request = PrepareDrain {
+        bandwidth_cap,
+        ..PrepareDrain::default()
+    };
+    target.api().prepare_drain(node, &request).wait()?;
+    let Some(timeout) = timeout else {
+        return Ok(String::new());
+    };
+    retry(target, timeout, |target| {
+        let vms = target.api().drain_preparation(node).wait()?.guests;
+        match vms.iter().find(|vm| !vm.state.is_ready()) {
+            None => Ok(format!("{} VMs", vms.len())),
+            Some(vm) => Err(Failure::Step(format!("{vm:?}"))),
+        }
+    })
 }
 
 pub(crate) fn cancel(api: &Client, index: usize) -> Result<String, Failure> {

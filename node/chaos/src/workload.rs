@@ -327,6 +327,15 @@ impl Workload {
                     Ok(String::new())
                 })
             }
+            Operation::PrepareDrain {
+                node,
+                bandwidth,
+                waits,
+            } => {
+                let name = self.resolve(target, node)?;
+                let timeout = waits.then_some(self.timeout);
+                operations::prepare_drain(target, &name, *bandwidth, timeout)
+            }
             Operation::RotateCertificate(node) => {
                 let name = self.resolve(target, node)?;
                 target.api().rotate_certificate(&name).wait()?;

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use godwit_proto::api::{
     CephAccess, ClusterStatus, Configure, ConfigurePool, Cordon, CreateGuest, CreateRequest,
-    DiscardReplica, DrainPlan, Event, Explanation, Guest, HaStatus, History, MigrateAndResize,
-    MigrateGuest, Migration, MoveVolume, Node, Notification, Operation, OperationRecord, Page,
-    PauseHa, Pool, Problems, Rebalance, RebalancePlan, Receiver, RecoverVolume, ReplaceLabels,
-    ReportRoll, ResizeVolume, Resource, Restore, ResumeHa, Roll, SetNic, SetPolicy, SetReplicas,
-    SetSize, Settings, StartDrain, StartGuest, StartRestore, StartRoll, Strategy, Tuning, Usage,
-    Volume, WatchLine, Written,
+    DiscardReplica, DrainPlan, DrainPreparation, Event, Explanation, Guest, HaStatus, History,
+    MigrateAndResize, MigrateGuest, Migration, MoveVolume, Node, Notification, Operation,
+    OperationRecord, Page, PauseHa, Pool, PrepareDrain, Problems, Rebalance, RebalancePlan,
+    Receiver, RecoverVolume, ReplaceLabels, ReportRoll, ResizeVolume, Resource, Restore, ResumeHa,
+    Roll, SetNic, SetPolicy, SetReplicas, SetSize, Settings, StartDrain, StartGuest, StartRestore,
+    StartRoll, Strategy, Tuning, Usage, Volume, WatchLine, Written,
 };
 use hyper::Method;
 use serde::{Deserialize, Serialize};
@@ -330,6 +330,20 @@ impl Client {
     /// Starts migrating all VMs off a node. Accepts [`Call::force`].
     pub fn drain_node(&self, node: &str, request: &StartDrain) -> Call<Written<Operation>> {
         self.post::<Node, _>(node, "drain", request)
+    }
+
+    /// Copies a node's VMs ahead of its drain. Requires feature level 5.
+    pub fn prepare_drain(
+        &self,
+        node: &str,
+        request: &PrepareDrain,
+    ) -> Call<Written<DrainPreparation>> {
+        self.post::<Node, _>(node, "drain-preparation", request)
+    }
+
+    /// Shows how much of a node's drain is prepared.
+    pub fn drain_preparation(&self, node: &str) -> Call<DrainPreparation> {
+        self.action::<Node, _>(Method::GET, node, "drain-preparation")
     }
 
     /// Uncordons a node, and migrates back the VMs that its drains moved.

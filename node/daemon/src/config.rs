@@ -360,6 +360,12 @@ impl DataDir {
         self.0.join("forecasts")
     }
 
+    /// The directory that lists the copies of memory that this node retains for prepared drains.
+    #[must_use]
+    pub fn prepared_memory(&self) -> PathBuf {
+        self.0.join("prepared-memory")
+    }
+
     /// The directory of the processes that serve the replicas of volumes.
     #[must_use]
     pub fn replica_servers(&self) -> PathBuf {

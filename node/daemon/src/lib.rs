@@ -261,6 +261,8 @@ async fn serve(
     agent.space.get_or_init(|| space.clone());
     agent.tokens.peers.get_or_init(|| peers.clone());
     tasks.spawn(space.clone().watch_arrivals());
+    tasks.spawn(node.peer_rpc.prepared_memory.clone().send());
+    tasks.spawn(node.peer_rpc.prepared_memory.clone().watch());
     let replicas = Arc::new(storage::replicas::Replicas {
         me,
         log: node.log.clone(),
@@ -270,13 +272,13 @@ async fn serve(
         images: node.images.clone(),
         dir: data.replica_servers(),
         equal: node.jobs.equal_replicas.clone(),
-        sharing: Arc::default(),
         recordings: Arc::new(tokio::sync::Semaphore::new(
             storage::replicas::CONCURRENT_RECORDINGS,
         )),
         replaces_servers: has_restarted,
     });
     tasks.spawn(replicas.clone().run(agent.volumes.subscribe()));
+    tasks.spawn(replicas.clone().share_blocks());
     tasks.spawn(replicas.adopt_released_volumes());
     tasks.spawn(node.disk_leases.clone().run(node.leadership.clone()));
     tasks.spawn(space.supply_drains(replica.clone(), node.leadership.clone()));

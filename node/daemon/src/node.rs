@@ -269,7 +269,14 @@ impl Node {
             storage: storage.clone(),
             pools: pools.clone(),
         });
+        let prepared_memory = crate::vms::prepared_memory::PreparedMemory::new(
+            id,
+            log.clone(),
+            vm_handlers.guests.clone(),
+            peers.clone(),
+        );
         let peer_rpc = Arc::new(PeerRpc {
+            prepared_memory,
             me: id,
             rbd,
             peers,

@@ -5,10 +5,11 @@ import { bytes, percent } from './format.js';
 import { datedState, lastKnown, state, stateWord } from './ui.js';
 
 function describe(replica, showPool) {
-  const place = `${replica.node.name}${showPool ? `, pool ${replica.pool.name}` : ''}${replica.primary ? ' (primary)' : ''}`;
+  const place = `${replica.node.name}${showPool ? `, pool ${replica.pool.name}` : ''}${replica.primary ? ' (primary)' : ''}${replica.prepared ? ' (for a prepared drain)' : ''}`;
   if (lastKnown(replica)) return `${place}: unknown (${lastKnown(replica)})`;
   const progress = replica.state === 'resyncing' ? ` ${percent((replica.resync_percent ?? 0) / 100)}` : '';
-  return `${place}: ${stateWord(replica.state).toLowerCase()}${progress}${replica.message ? ` (${replica.message})` : ''}`;
+  const sharing = replica.sharing_error ? `; cannot share blocks (${replica.sharing_error})` : replica.sharing_pending ? '; sharing blocks' : '';
+  return `${place}: ${stateWord(replica.state).toLowerCase()}${progress}${replica.message ? ` (${replica.message})` : ''}${sharing}`;
 }
 
 /** What scrubs have found and could not repair. */

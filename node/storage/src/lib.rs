@@ -52,9 +52,7 @@ pub use self::images::{ImageReader, ImageWriter, PartialImage};
 pub use self::metadata_reserve::EmergencySpace;
 pub use self::pool_space::{AvailablePool, reserve_bytes};
 pub use self::scrub::{ScrubItem, Stored};
-pub use self::volumes::{
-    DigestUse, InitialContent, JobAccess, LocalCopy, PendingSharing, SeededFile, VolumeFile,
-};
+pub use self::volumes::{DigestUse, InitialContent, JobAccess, LocalCopy, SeededFile, VolumeFile};
 pub use pool_probe::PoolDevice;
 pub use probe_process::ProbeProcess;
 
@@ -70,7 +68,6 @@ pub struct Storage {
     local_volumes: Mutex<()>,
     clones: volumes::Clones,
     image_copies: volumes::ImageCopies,
-    pending_sharing: PendingSharing,
     extensions: volumes::Extensions,
     reclaims: volumes::Reclaims,
     image_checks: image_check::ImageChecks,
@@ -120,7 +117,6 @@ impl Storage {
             local_volumes: Mutex::default(),
             clones: volumes::Clones::default(),
             image_copies: volumes::ImageCopies::default(),
-            pending_sharing: PendingSharing::default(),
             extensions: volumes::Extensions::default(),
             reclaims: volumes::Reclaims::default(),
             image_checks: image_check::ImageChecks::default(),

@@ -63,10 +63,7 @@ impl Storage {
         saved_blocks_yield: &dyn Fn(VolumeId) -> bool,
     ) -> HostSpace {
         let store = fs::metadata(self.data_dir()).map(|found| found.dev()).ok();
-        let mut space = HostSpace {
-            is_sharing: self.pending_sharing.is_held(),
-            ..HostSpace::default()
-        };
+        let mut space = HostSpace::default();
         let mut reclaimable = BTreeMap::<u64, u64>::new();
         for pool in local {
             let Some(directory) = self.open_pool(pool) else {

@@ -82,6 +82,7 @@ pub(crate) fn replicated_volume(id: VolumeId, size_bytes: u64) -> Volume {
         inherited_id: None,
         restored_from: None,
         backup: None,
+        sharing: Vec::new(),
     }
 }
 

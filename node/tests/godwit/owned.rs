@@ -167,6 +167,7 @@ fn await_guest(
         patience_ms: 60_000,
         overrides,
         overcommit: true,
+        retains_memory: false,
     };
     let (to, token) = client.await_guest(request).unwrap();
     (process, client, to, token)

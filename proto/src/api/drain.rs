@@ -83,6 +83,9 @@ pub struct DrainStep {
     /// Whether the VM is stopped, and only its local disks migrate. Such a step has no forecast.
     #[serde(default)]
     pub offline: bool,
+    /// Whether the VM switches over to its standby instead of migrating. Such a step has no forecast.
+    #[serde(default)]
+    pub switchover: bool,
     /// The target node.
     pub target: Named,
     /// The reasons for choosing the target.

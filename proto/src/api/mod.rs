@@ -53,6 +53,7 @@ mod operation_record;
 mod page;
 mod pc;
 mod placement;
+mod preparation;
 mod problem;
 mod provisioning;
 mod rbd;
@@ -119,6 +120,7 @@ pub use operation_record::{OperationObject, OperationRecord, OperationStatus, Sk
 pub use page::{Page, Read, Written};
 pub use pc::Pc;
 pub use placement::{Explanation, Score, Verdict, VerdictKind};
+pub use preparation::{DrainPreparation, PreparationState, PrepareDrain, VmPreparation};
 pub use problem::{Affected, Problem, ProblemKind, Problems, Severity};
 pub use provisioning::{Provisioner, Provisioning};
 pub use rbd::{CephAccess, ResizeVolume};

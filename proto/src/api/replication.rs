@@ -89,6 +89,15 @@ pub struct Replica {
     /// Why it is not in sync, or cannot be used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub message: Option<String>,
+    /// Whether it exists only for a prepared drain.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub prepared: bool,
+    /// Whether it takes its full space, because it has yet to share its blocks with related disks.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub sharing_pending: bool,
+    /// Why the last attempt to share them has failed. Its node keeps trying.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sharing_error: Option<String>,
 }
 
 /// The state of one replica.

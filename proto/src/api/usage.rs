@@ -151,9 +151,6 @@ pub struct HostSpace {
     pub pools: BTreeMap<String, PoolSpace>,
     /// The bytes allocated to each volume that is on the node or is being copied to it, by id.
     pub volumes: BTreeMap<String, u64>,
-    /// Whether space may become free soon, because arriving disks have yet to share their blocks.
-    #[serde(default)]
-    pub is_sharing: bool,
 }
 
 /// The space in a local pool.

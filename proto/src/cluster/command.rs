@@ -252,6 +252,13 @@ pub enum NodeCommand<Cpu = NodeCpu> {
         /// The change.
         change: Box<super::OwnCordon>,
     },
+    /// Copy the node's VMs ahead of its drain. Requires feature level 5.
+    PrepareDrain {
+        /// The node.
+        node: NodeId,
+        /// The change.
+        change: Box<super::PreparationChange>,
+    },
 }
 record!(NodeCommand, Kind::NodeCommand, version = 2, previous = NodeCommand<NodeCpuV1>);
 

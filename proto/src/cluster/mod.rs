@@ -80,6 +80,7 @@ mod operation;
 mod operation_record;
 mod ownership;
 mod pool_options;
+mod preparation;
 pub mod project_name;
 mod rbd;
 mod rebalance;
@@ -164,6 +165,9 @@ pub use operation::{Blocker, Operation, OperationKind, OperationState, VolumeBlo
 pub use operation_record::{OperationRecord, OperationType, SkippedVms};
 pub use ownership::{Handoff, Owner, Ownership, Window};
 pub use pool_options::{PoolChange, PoolOptions, PoolStatus};
+pub use preparation::{
+    MemoryCopy, Preparation, PreparationChange, PreparationEnd, PreparedMemory, PreparedVm,
+};
 pub use rbd::RbdPool;
 pub use rebalance::{MoveOutcome, MoveReason, Rebalance, RebalanceCommand, RebalanceMove};
 pub use released::{Released, RoomForNodeLoss};

@@ -53,6 +53,9 @@ pub struct Node<Cpu = NodeCpu> {
     /// The baseline that it should meet, while its CPU is below that. It then lowers no other host's baseline.
     #[rkyv(with = Required<{ field::name("node.missed_cpu") }, 5>)]
     pub missed_baseline: Option<Box<super::CpuFeatures>>,
+    /// The latest preparation of its drain.
+    #[rkyv(with = Required<{ field::name("node.preparation") }, 5>)]
+    pub preparation: Option<Box<super::Preparation>>,
 }
 record!(Node, Kind::Node, version = 2, previous = Node<NodeCpuV1>);
 

@@ -123,6 +123,8 @@ types! {
     CaReplacement = "ca-replacement",
     /// The VMs of a drained node migrate back. From feature level 5.
     NodeRestore = "node-restore",
+    /// The VMs of a node are copied ahead of its drain, and the copies are kept until then. From feature level 5.
+    DrainPreparation = "drain-preparation",
 }
 
 impl OperationType {

@@ -316,6 +316,8 @@ pub enum ReplicaChange {
     },
     /// From a new replica's node: its copy must stop, because it has taken this many bytes that VMs need. Requires feature level 5.
     Yield(ReplicaId, u64),
+    /// From a replica's node: it has shared its blocks, or has failed to for this reason. Requires feature level 5.
+    Shared(ReplicaId, Option<String>),
 }
 
 /// What a writer proposes.

@@ -86,8 +86,20 @@ pub struct Volume {
     /// The disk of a backup that it presents, read-only. It then has no file, no node and no replicas (BAK-43).
     #[rkyv(with = field::Required<{ field::name("volume.backup") }, 5>)]
     pub backup: Option<Box<super::BackupDisk>>,
+    /// Its replicas that have yet to share their blocks with related disks (REP-35).
+    #[rkyv(with = field::Required<{ field::name("volume.sharing") }, 5>)]
+    pub sharing: Vec<PendingSharing>,
 }
 record!(Volume, Kind::Volume, version = 1; converted);
+
+/// A replica that takes more space than it needs.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct PendingSharing {
+    /// The replica.
+    pub replica: super::ReplicaId,
+    /// Why the last attempt has failed.
+    pub error: Option<String>,
+}
 
 /// A volume before its first restore.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]

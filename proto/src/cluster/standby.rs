@@ -4,6 +4,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use super::{FailoverPolicy, Guest, Owner};
 use crate::codes::CodedError;
+use crate::field::{self, Required};
 use crate::id::{Epoch, GuestId, MigrationId, NodeId, Timestamp};
 
 /// A VM's standby, and what became of the previous ones.
@@ -40,6 +41,9 @@ pub struct Standby {
     pub timeout_ms: u32,
     /// When it was assigned or armed.
     pub since: Timestamp,
+    /// Whether a drain has asked the primary for a switchover.
+    #[rkyv(with = Required<{ field::name("standby.switch") }, 5>)]
+    pub switches_over: bool,
 }
 
 impl Standby {
@@ -107,4 +111,6 @@ pub enum StandbyChange {
     TakeOver(u64),
     /// From the leader: the node of the last loss has restarted since, so the suspicion was right. The epoch is ignored.
     ConfirmLoss,
+    /// From the leader: the primary's node is being drained, so the standby should take over. Requires feature level 5.
+    SwitchOver,
 }

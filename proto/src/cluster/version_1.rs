@@ -87,6 +87,7 @@ impl<Cpu> Node<Cpu> {
             findings: self.findings,
             conditions: self.conditions,
             missed_baseline: self.missed_baseline,
+            preparation: self.preparation,
         }
     }
 }
@@ -166,6 +167,7 @@ impl<Cpu> NodeCommand<Cpu> {
             },
             Self::Remove { node, force } => NodeCommand::Remove { node, force },
             Self::OwnCordon { node, change } => NodeCommand::OwnCordon { node, change },
+            Self::PrepareDrain { node, change } => NodeCommand::PrepareDrain { node, change },
         })
     }
 }

@@ -176,6 +176,9 @@ pub enum PeerRequest {
     /// Describe the receiver's host: [`PeerResponse::Text`] with a [`HostReport`](crate::api::HostReport) in JSON. Requires
     /// feature level 5.
     HostReport,
+    /// Receive and retain this copy of a VM's memory, for a prepared drain: [`PeerResponse::Awaiting`]. Requires feature
+    /// level 5.
+    AwaitMemory(Box<crate::cluster::MemoryCopy>),
 }
 
 /// A request about jobs, backups or the content of VMs. The response is a [`PeerResponse::Text`].

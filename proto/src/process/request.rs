@@ -154,6 +154,12 @@ pub enum Request {
     ConsoleSession(Box<super::ConsoleSession>),
     /// Act as a primary or a standby.
     Standby(Box<super::StandbyRequest>),
+    /// Copy the memory once to a process that [retains it](AwaitRequest::retains_memory), under this ID:
+    /// [`Response::Ok`](super::Response::Ok) when that is complete. The next migration offers that copy. A migration or another
+    /// copy cancels this one; nothing else is affected by it.
+    CopyMemory(Box<(MigrationId, MigrateRequest)>),
+    /// Cancel the copy with this ID, if it is in progress: [`Response::Ok`](super::Response::Ok).
+    CancelMemoryCopy(MigrationId),
 }
 
 impl Request {
@@ -182,6 +188,9 @@ pub struct AwaitRequest {
     pub overrides: Overrides,
     /// Whether to accept the guest even if less memory is free than it may use.
     pub overcommit: bool,
+    /// Whether the source sends [only its memory](Request::CopyMemory), which [`Request::HandOver`] then returns.
+    #[rkyv(with = Optional<{ field::name("await.retains") }>)]
+    pub retains_memory: bool,
 }
 
 /// The target of a migration and its options.

@@ -247,6 +247,8 @@ fn request_name(request: &Request) -> &'static str {
         Request::ConsoleSession(_) => "console-session",
         Request::Standby(request) if **request == StandbyRequest::SwitchOver => "switch-over",
         Request::Standby(_) => "standby",
+        Request::CopyMemory(_) => "copy-memory",
+        Request::CancelMemoryCopy(_) => "cancel-memory-copy",
         Request::SetLimits(_) => "set-limits",
         Request::Capture { .. } => "capture",
         Request::CreateFromMemory(_) => "create-from-memory",
@@ -330,7 +332,13 @@ pub(crate) fn requests() -> Vec<Request> {
             patience_ms: 30_000,
             overrides: process::overrides(),
             overcommit: false,
+            retains_memory: false,
         }),
+        Request::CopyMemory(Box::new((
+            MigrationId::from_bytes([2; 16]),
+            process::migrate_request(),
+        ))),
+        Request::CancelMemoryCopy(MigrationId::from_bytes([2; 16])),
         Request::Leave {
             migration: MigrationId::from_bytes([2; 16]),
             request: process::migrate_request(),

@@ -138,6 +138,13 @@ impl World {
             }
             return;
         }
+        for pending in &volume.sharing {
+            let replica = found.replica(pending.replica).unwrap();
+            if awake[index(replica.node)] && self.copy_ends() {
+                let error = self.is_unlucky(3).then(|| "bad disk".into());
+                self.propose_change(volume, ReplicaChange::Shared(replica.id, error));
+            }
+        }
         for replica in &found.replicas {
             let mut removed = found.removed.iter();
             let is_free = removed.all(|old| (old.node, old.pool) != (replica.node, replica.pool));

@@ -17,6 +17,7 @@
 //! | `faults` | the faults, and their budget |
 //! | `vms`, `jobs` | a node's VM processes and jobs |
 //! | `rolls` | what the planner of rolls and upgrades sees, and the operator's commands |
+//! | `preparations` | prepared drains, without their memory |
 //! | `files`, `writer` | a node's replicas, and the writer of a volume |
 //! | `checks`, `recovery` | what must always hold, and what must hold after the faults |
 //! | `regressions` | sequences that random runs reach too rarely |
@@ -27,6 +28,7 @@ mod checks;
 mod faults;
 mod files;
 mod jobs;
+mod preparations;
 mod recovery;
 mod regressions;
 mod requests;

@@ -169,6 +169,7 @@ impl World {
                 move_replicas: option,
                 stop_blocked_s: stop_blocked_s(&self.state),
             }),
+            Type::DrainPreparation => return self.prepare_drain(guest, other),
             Type::Rebalance => {
                 let moves = vec![RebalanceMove {
                     guest,
@@ -273,7 +274,8 @@ impl World {
             12 => self.request(Type::Rollback, guest, disk),
             _ => {
                 // Faults and the requests above cause enough resyncs.
-                let kinds = Vec::from_iter(modeled_types().filter(|kind| !kind.is_routine()));
+                let mut kinds = Vec::from_iter(modeled_types().filter(|kind| !kind.is_routine()));
+                kinds.retain(|kind| *kind != Type::DrainPreparation || self.state.has_level_5());
                 let kind = self.random.one_of(&kinds);
                 self.request(kind, guest, disk)
             }

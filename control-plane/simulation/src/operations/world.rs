@@ -116,6 +116,7 @@ impl World {
         self.lead();
         let state = self.state.clone();
         self.drive_roll(&state);
+        self.drain_prepared(&state);
         let awake = NODES.map(|node| self.is_up(node) && !self.is_unlucky(10));
         for volume in state.volumes() {
             self.run_writer(volume);

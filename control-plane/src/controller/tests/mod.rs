@@ -7,6 +7,7 @@ mod evacuation;
 mod ha_pause;
 mod outages;
 mod parking;
+mod preparations;
 mod rebalances;
 mod replicas;
 mod speed;

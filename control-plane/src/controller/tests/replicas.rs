@@ -389,22 +389,33 @@ fn a_drain_moves_replicas_only_on_request() {
 }
 
 #[test]
-fn a_lack_of_space_blocks_no_drain_while_arrived_disks_begin_to_share_blocks() {
-    let mut cluster = Cluster::new(2);
-    cluster.failover = FailoverPolicy::Never;
-    cluster.create_volume(1, &[1]);
-    cluster.create_vm(&[1]);
-    cluster.drain(1, false).unwrap();
-    let mut leader = Leader::of(&cluster);
-    for is_sharing in [true, false] {
-        let (mut space, mut target) = (space(&cluster, &[0]), usage(0, std::iter::empty()));
-        target.space.as_mut().unwrap().is_sharing = is_sharing;
-        space.add(node(2), &target);
-        leader.controller.set_space(Some(space));
-        leader.run(&mut cluster, 10);
-        let blockers = &cluster.state().drain_of(node(1)).unwrap().blockers;
-        assert_eq!(blockers.is_empty(), is_sharing, "{blockers:?}");
-        assert!(!cluster.is_migrating());
+fn a_drain_waits_for_space_only_while_a_target_shares_blocks() {
+    for error in [None, Some("bad disk".to_owned())] {
+        let mut cluster = crate::state::tests::seeds::with_arrived_sibling();
+        let mut leader = Leader::of(&cluster);
+        let mut blockers = |cluster: &mut Cluster| {
+            leader.controller.set_space(Some(space(cluster, &[0; 3])));
+            leader.run(cluster, 10);
+            cluster.state().drain_of(node(1)).unwrap().blockers.len()
+        };
+        assert_eq!(blockers(&mut cluster), 0);
+        // The work is in the log, so it outlasts a daemon.
+        let state = crate::state::tests::restored(cluster.state());
+        assert_eq!(state.pending_sharing().count(), 1);
+        let mut progress = state
+            .open_records()
+            .filter_map(|record| state.progress(record));
+        assert!(progress.any(|one| one.waits_for.concat().contains("n2 may have more space")));
+
+        let is_retried = error.is_some();
+        cluster
+            .change(2, ReplicaChange::Shared(cluster.id(2, 2), error))
+            .unwrap();
+        assert_eq!(blockers(&mut cluster), 1);
+        assert_eq!(
+            cluster.state().pending_sharing().count(),
+            usize::from(is_retried)
+        );
     }
 }
 

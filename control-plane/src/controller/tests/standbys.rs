@@ -1,6 +1,6 @@
 //! Where and when the leader assigns standbys.
 
-use godwit_proto::cluster::{Standby, StandbyChange as Change};
+use godwit_proto::cluster::{EventKind, Standby, StandbyChange as Change};
 
 use super::*;
 use crate::state::tests::replicated::{Cluster, VM, node};
@@ -165,4 +165,29 @@ fn a_vm_boots_if_its_standby_fails_or_does_not_take_over() {
     let mut world = World::of(cluster.workload);
     world.pass(1, &[node(1)]);
     assert_eq!(owner(&world), booted);
+}
+
+#[test]
+fn a_drain_switches_over_to_an_armed_standby_or_else_migrates() {
+    let drained = || {
+        let mut world = World::of(Cluster::armed().workload);
+        world.apply(commands::drain(node(1), OPERATION, false));
+        world.pass(5, &[]);
+        assert!(world.standby().unwrap().switches_over && world.migrating().is_empty());
+        world
+    };
+    let mut world = drained();
+    world.report_standby(node(2), Change::TakeOver(1));
+    let state = world.state();
+    assert!(state.operation(OPERATION).unwrap().state.is_finished());
+    assert_eq!(state.last_start(VM).unwrap().kind, EventKind::Started);
+
+    let mut world = drained();
+    world.pass(7, &[]);
+    assert_eq!(world.migrating().len(), 1);
+
+    let mut world = drained();
+    world.report_standby(node(1), Change::Drop(None));
+    world.pass(1, &[]);
+    assert_eq!(world.migrating().len(), 1);
 }

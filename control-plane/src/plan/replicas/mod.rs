@@ -206,7 +206,11 @@ pub fn replicas(state: &State, space: &Space, facts: &ReplicaFacts) -> ReplicaPl
             .guest
             .is_some_and(|guest| state.migration_of(guest).is_some());
         let is_promoting = facts.vacated.is_none() && planner.promote(group, is_migrating);
-        if !is_promoting && !is_migrating {
+        // The state gives up such replicas as soon as there is something to plan.
+        let is_prepared = group
+            .guest
+            .is_some_and(|guest| state.has_prepared_replica(guest));
+        if !is_promoting && !is_migrating && !is_prepared {
             planner.reconcile(group);
         }
     }

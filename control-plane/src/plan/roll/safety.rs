@@ -115,6 +115,7 @@ impl Safety {
                 replicas: found
                     .replicas
                     .iter()
+                    .filter(|one| !state.is_prepared_replica(volume, one))
                     .map(|one| (one.node, health(one)))
                     .collect(),
             })

@@ -120,7 +120,8 @@ impl State {
                 NodeCommand::Cordon { .. }
                 | NodeCommand::OwnCordon { .. }
                 | NodeCommand::Uncordon { .. }
-                | NodeCommand::Drain { .. },
+                | NodeCommand::Drain { .. }
+                | NodeCommand::PrepareDrain { .. },
             )
             | Command::Cluster(
                 ClusterCommand::PauseOperation { .. }

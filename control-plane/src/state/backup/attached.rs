@@ -34,6 +34,7 @@ impl State {
             holder: None,
             inherited_id: None,
             restored_from: None,
+            sharing: Vec::new(),
             backup: Some(Box::new(new.disk.clone())),
         };
         self.create_object(context, volume)

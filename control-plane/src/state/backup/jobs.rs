@@ -283,6 +283,7 @@ impl State {
                 inherited_id: None,
                 restored_from: None,
                 backup: None,
+                sharing: Vec::new(),
             });
             self.changed(context, ObjectRef::Volume(volume));
             job.volumes.push(volume);

@@ -71,7 +71,8 @@ impl State {
             .max_by_key(|(_, found)| found.wanted)?;
         let lasting = own
             .in_sync()
-            .filter(|replica| !replica.is_retiring && self.is_replica_working(replica));
+            .filter(|replica| !replica.is_retiring && replica.replaces.is_none())
+            .filter(|replica| self.is_replica_working(replica));
         let can_store = |node: &NodeId| {
             self.node(*node)
                 .is_some_and(|node| copies().all(|copy| node.pools.contains(&copy.pool)))

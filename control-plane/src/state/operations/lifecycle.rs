@@ -4,7 +4,7 @@ use godwit_proto::cluster::{
     ChangeStatus, EventKind, GrowthPhase, Guest, Job, JobPhase, Meta, Migration, MigrationPhase,
     MigrationReason, MigrationResize, MoveOutcome, Node, Object, ObjectRef, ObservedState,
     Operation, OperationKind, OperationRecord, OperationState, OperationType as Type, Owner,
-    Rebalance, Roll, RollStep, RunIntent, Volume, VolumeReplica,
+    PreparationEnd, Rebalance, Roll, RollStep, RunIntent, Volume, VolumeReplica,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{NodeId, OperationId, Timestamp};
@@ -66,7 +66,10 @@ impl State {
             ObjectRef::Volume(id) => self
                 .volume(id)
                 .map(|volume| begun_on_volume(context, volume)),
-            ObjectRef::Node(id) => self.begun_restore(id).map(|found| vec![found]),
+            ObjectRef::Node(id) => {
+                let begun = [self.begun_restore(id), self.begun_preparation(id)];
+                Some(begun.into_iter().flatten().collect())
+            }
             ObjectRef::Settings => self.settings.ca.replacement.as_ref().map(|_| {
                 vec![Beginning {
                     kind: Type::CaReplacement,
@@ -177,6 +180,7 @@ impl State {
             Type::NodeRestore => self
                 .subject(record)
                 .map(|node: &Node| self.restore_outcome(node.id)),
+            Type::DrainPreparation => self.subject(record).map(preparation_outcome),
         };
         found.unwrap_or_else(|| Some(canceled("the object of the operation was deleted")))
     }
@@ -278,6 +282,13 @@ impl State {
         Some(Beginning {
             parent: self.active_roll().filter(is_parent).map(|roll| roll.id),
             ..Beginning::on(Type::NodeRestore, self.node(node)?, [])
+        })
+    }
+
+    fn begun_preparation(&self, node: NodeId) -> Option<Beginning> {
+        Some(Beginning {
+            parent: self.preparation(node)?.roll,
+            ..Beginning::on(Type::DrainPreparation, self.node(node)?, [])
         })
     }
 
@@ -508,6 +519,15 @@ fn seeding_outcome(guest: &Guest, record: &OperationRecord) -> Outcome {
         .filter(|loss| loss.at >= record.meta.created)
         .and_then(|loss| loss.error.clone());
     Some(error.map_or_else(|| canceled("the standby was removed"), Err))
+}
+
+fn preparation_outcome(node: &Node) -> Outcome {
+    Some(match node.preparation.as_ref()?.end? {
+        PreparationEnd::Drained => Ok(()),
+        PreparationEnd::Canceled => canceled("the preparation was canceled"),
+        PreparationEnd::Expired => canceled("the preparation expired before the node was drained"),
+        PreparationEnd::RollEnded => canceled("the roll ended before it drained the node"),
+    })
 }
 
 fn state_outcome(state: &OperationState) -> Outcome {

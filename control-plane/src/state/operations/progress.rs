@@ -67,6 +67,7 @@ impl State {
             Type::StandbySeeding => self.seeding_progress(self.subject(record)?)?,
             Type::CaReplacement => self.ca_progress()?,
             Type::NodeRestore => self.restore_progress(self.subject(record)?)?,
+            Type::DrainPreparation => self.preparation_progress(self.subject(record)?),
         };
         progress.waits_for.dedup();
         progress.waits_for.truncate(limits::MAX_BLOCKERS);
@@ -105,10 +106,12 @@ impl State {
                 change: RollChange::Abort,
             }),
             (_, ObjectRef::Rebalance(id)) => Command::Rebalance(RebalanceCommand::Abort(id)),
-            (Type::NodeRestore, _) => Command::Cluster(ClusterCommand::AbortOperation {
-                operation: record.id,
-                reason: "the restore was canceled".into(),
-            }),
+            (Type::NodeRestore | Type::DrainPreparation, _) => {
+                Command::Cluster(ClusterCommand::AbortOperation {
+                    operation: record.id,
+                    reason: "the operation was canceled".into(),
+                })
+            }
             (Type::Resize, ObjectRef::Volume(id))
                 if let Some(growth) = self.volume(id).and_then(Volume::growing) =>
             {
@@ -148,7 +151,7 @@ impl State {
         Ok(Cancellation::Command(Box::new(command)))
     }
 
-    fn down(&self, nodes: impl IntoIterator<Item = NodeId>) -> Vec<String> {
+    pub(in crate::state) fn down(&self, nodes: impl IntoIterator<Item = NodeId>) -> Vec<String> {
         let down = nodes.into_iter().filter(|node| !self.holds_lease(*node));
         down.map(|node| format!("{} is down", self.called(ObjectRef::Node(node))))
             .collect()
@@ -345,6 +348,12 @@ impl State {
         let blockers = vms
             .chain(volumes)
             .map(|(object, error)| format!("{}: {}", self.called(object), error.message));
+        let is_idle = self.inventory().migrations_of(node) == 0;
+        let freeing = self.freeing_space().filter(|_| is_idle && !left.is_empty());
+        let sharing = freeing.map(|(node, volume)| {
+            let (node, name) = (self.name_of(node), &volume.meta.name);
+            format!("{node} may have more space once volume {name} shares its blocks")
+        });
         Progress {
             phase: migrating(&drain.state),
             percent: plan.and_then(|plan| {
@@ -358,6 +367,7 @@ impl State {
                     left.iter()
                         .filter_map(|guest| self.in_the_way(guest, action(guest))),
                 )
+                .chain(sharing)
                 .collect(),
         }
     }
@@ -381,6 +391,25 @@ impl State {
             percent: percent(self.pending_returns(plan).count(), plan.moves.len()),
             waits_for: self.down([node.id]).into_iter().chain(reasons).collect(),
         })
+    }
+
+    fn preparation_progress(&self, node: &Node) -> Progress {
+        let vms = self.readiness(node.id);
+        let left = vms.iter().filter(|vm| !vm.stage.is_ready()).count();
+        let is_copying = vms.iter().any(|vm| vm.stage.is_pending());
+        let reasons = vms.iter().filter_map(|vm| {
+            let name = self.called(ObjectRef::Guest(vm.guest));
+            Some(format!("{name}: {}", vm.reason.as_ref()?))
+        });
+        Progress {
+            phase: match left {
+                0 => "ready",
+                _ if is_copying => "copying",
+                _ => "incomplete",
+            },
+            percent: percent(left, vms.len()).filter(|_| left > 0),
+            waits_for: reasons.collect(),
+        }
     }
 
     fn rebalance_progress(&self, rebalance: &Rebalance) -> Progress {

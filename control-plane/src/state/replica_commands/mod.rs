@@ -67,6 +67,9 @@ impl State {
                     "wait for the job to finish",
                 ));
             }
+            (_, ReplicaChange::Shared(id, error)) => {
+                return self.end_sharing(context, volume, *id, error.as_deref());
+            }
             (Some(replication), _) => (**replication).clone(),
             (None, _) if volume.backup.is_some() => {
                 return Err(Refusal::volume_state(
@@ -133,7 +136,17 @@ impl State {
         if let ReplicaChange::Erased(id) = command.change {
             self.retain_replica(context, &volume, id);
         }
+        let before = volume.mirrored().into_iter().flat_map(|it| &it.replicas);
+        let mut prepared = before.filter(|one| self.is_prepared_replica(&volume, one));
+        let loses_copy = prepared.any(|one| replication.replica(one.id).is_none());
         self.put_replication(context, volume.id, replication);
+        // Otherwise the preparation would add it again.
+        if let (true, Some(guest), Some(text)) = (loses_copy, volume.attached, &event)
+            && let Some(guest) = self.guest(guest).cloned()
+        {
+            let reason = format!("volume {}: {text}", volume.meta.name);
+            self.give_up_copies(context, &guest, &reason);
+        }
         if let Some(text) = event {
             self.updated(
                 context,
@@ -231,7 +244,9 @@ impl Edit<'_> {
             }
             &ReplicaChange::Yield(id, bytes) => {
                 let replica = self.replica(id)?.clone();
-                self.require_current(replica.sync == SyncState::New && replica.replaces.is_none())?;
+                let is_optional = replica.replaces.is_none()
+                    || self.state.is_prepared_replica(self.volume, &replica);
+                self.require_current(replica.sync == SyncState::New && is_optional)?;
                 self.note(
                     id,
                     "has given up its space, because the pool is nearly full",
@@ -275,7 +290,9 @@ impl Edit<'_> {
                 self.require_current(is_usable && self.owner() == Owner::Nobody)?;
                 self.replication.writer = next_writer(&mut self.replication, *id, None);
             }
-            ReplicaChange::Adopt(..) => return Err(outdated(self.volume)),
+            ReplicaChange::Adopt(..) | ReplicaChange::Shared(..) => {
+                return Err(outdated(self.volume));
+            }
             ReplicaChange::Available(id, server) => {
                 if server.as_ref().is_some_and(|server| {
                     server.address.len() > 64 || server.address.parse::<SocketAddr>().is_err()

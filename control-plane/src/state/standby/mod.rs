@@ -85,6 +85,13 @@ impl State {
                 self.put_guest(context, guest);
                 self.updated(context, object, message);
             }
+            (StandbyChange::SwitchOver, Some(mut standby))
+                if standby.is_armed && self.drain_of(standby.primary).is_some() =>
+            {
+                standby.switches_over = true;
+                guest.controls.standby.current = Some(Box::new(standby));
+                self.put_guest(context, guest);
+            }
             // Without its standby, the VM of a lost node would boot.
             (StandbyChange::Drop(_), Some(standby))
                 if node == standby.primary
@@ -197,6 +204,7 @@ impl State {
             is_armed: false,
             timeout_ms: FIRST_TIMEOUT_MS << doublings,
             since: context.now,
+            switches_over: false,
         }));
         (guest.ownership.highest, guest.ownership.revives) = (command.epoch, None);
         let message = format!(
@@ -220,7 +228,12 @@ impl State {
         let name = &guest.meta.name;
         let (to, from) = (self.name_of(standby.node), self.name_of(standby.primary));
         let cordon = self.node(standby.primary).and_then(Node::cordon_cause);
-        let message = if self.has_level_5() && cordon == Some(CordonCause::HostShutdown) {
+        let is_planned = standby.switches_over && self.holds_lease(standby.primary);
+        let message = if is_planned {
+            format!(
+                "VM {name} is switching over to its standby on {to}, because {from} is being drained"
+            )
+        } else if self.has_level_5() && cordon == Some(CordonCause::HostShutdown) {
             format!(
                 "VM {name} is switching over to its standby on {to}, because {from} is shutting down"
             )
@@ -236,17 +249,26 @@ impl State {
         guest.controls.standby.current = None;
         guest.controls.standby.resuming = Some(standby.epoch);
         record_loss(&mut guest, standby.primary, None, context.now);
+        if let Some(loss) = guest
+            .controls
+            .standby
+            .last_loss
+            .as_mut()
+            .filter(|_| is_planned)
+        {
+            loss.streak = 0;
+        }
         guest.observed.state = ObservedState::Starting;
         (guest.observed.at, guest.observed.stall) = (context.now, None);
         backup::end_tracking(&mut guest);
         self.put_guest(context, guest);
         self.take_over_volumes(context, id, checkpoint);
-        self.happened(
-            context,
-            ObjectRef::Guest(id),
-            EventKind::FailedOver,
-            message,
-        );
+        // A failover raises an alert.
+        let kind = match is_planned {
+            true => EventKind::Updated,
+            false => EventKind::FailedOver,
+        };
+        self.happened(context, ObjectRef::Guest(id), kind, message);
     }
 
     /// Counts a takeover once the VM, which is about to be stored, has resumed or has lost that process.

@@ -49,6 +49,22 @@ fn create(cluster: &mut Cluster, number: u8, on: NodeId, size_bytes: u64, image:
     cluster.apply(Command::Resource(create)).unwrap();
 }
 
+/// The VM is stopped on node 1, which is being drained. Another disk from its image has just arrived on node 2.
+pub(crate) fn with_arrived_sibling() -> Cluster {
+    let (mut cluster, image) = (cluster(true), ImageId::from_bytes([1; 16]));
+    let import = commands::create_image(image, "debian", 512, node(1));
+    cluster.apply(import).unwrap();
+    for (number, on) in [(1, 1), (2, 3), (3, 2)] {
+        create(&mut cluster, number, node(on), GIB, Some(image));
+    }
+    cluster.create_vm(&[1]);
+    cluster.change(2, ReplicaChange::SetWanted(2)).unwrap();
+    cluster.change(2, ReplicaChange::Add(node(2))).unwrap();
+    cluster.sync();
+    cluster.drain(1, false).unwrap();
+    cluster
+}
+
 /// A VM on node 1 with ten snapshots, which all want a second replica.
 fn with_snapshots(shares_blocks: bool) -> (Cluster, Vec<VolumeId>) {
     let mut cluster = cluster(shares_blocks);
@@ -351,4 +367,25 @@ fn disks_of_one_family_on_one_node_are_siblings() {
         (of(&cluster, volume(2)), of(&cluster, volume(3))),
         (vec![], vec![volume(4)])
     );
+}
+
+#[test]
+fn a_plan_says_that_a_disk_may_fit_only_if_it_has_a_sibling() {
+    let mut cluster = with_arrived_sibling();
+    let plan = |cluster: &Cluster| {
+        let plan = plan::evacuate(cluster.state(), &tight_space(cluster), node(1), false);
+        (
+            plan.blocked[0].error.message.contains("may fit"),
+            plan.may_fit,
+        )
+    };
+    assert_eq!(plan(&cluster), (false, vec![]));
+    create(
+        &mut cluster,
+        4,
+        node(1),
+        GIB,
+        Some(ImageId::from_bytes([1; 16])),
+    );
+    assert_eq!(plan(&cluster), (true, vec![VM]));
 }

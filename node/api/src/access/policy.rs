@@ -123,6 +123,7 @@ pub(super) fn need(method: &Method, route: Option<&str>) -> Need {
             | "/v1/backup-schedules/{backup-schedule}"
             | "/v1/migrations/{migration}/receipt"
             | "/v1/nodes/{node}/drain"
+            | "/v1/nodes/{node}/drain-preparation"
             | "/v1/nodes/{node}/history"
             | "/v1/nodes/{node}/restore",
         ) => Cluster(Viewer),
@@ -200,6 +201,7 @@ pub(super) fn need(method: &Method, route: Option<&str>) -> Need {
             | "/v1/nodes/{node}/cordon"
             | "/v1/nodes/{node}/uncordon"
             | "/v1/nodes/{node}/drain"
+            | "/v1/nodes/{node}/drain-preparation"
             | "/v1/nodes/{node}/restore"
             | "/v1/operations/{operation}/pause"
             | "/v1/operations/{operation}/resume"

@@ -129,6 +129,8 @@ pub(in super::super) struct Receipt {
     memory_bytes: u64,
     /// Memory that the target read from its disks instead of the link, in bytes. Absent in reports of older releases.
     from_disk_bytes: Option<u64>,
+    /// Whether the target had an earlier copy of the memory, so that only changes were sent. Absent in reports of older releases.
+    retained_memory: Option<bool>,
     /// Size of the disks that were copied, in bytes.
     disk_bytes: u64,
     /// Bytes sent.

@@ -26,6 +26,7 @@ pub(super) mod nodes;
 mod notifications;
 pub(super) mod operation_records;
 mod pool_options;
+mod preparations;
 mod projects;
 mod rbd;
 mod rebalances;
@@ -60,6 +61,7 @@ pub(super) fn of_resources(routes: Routes) -> Routes {
         rules::routes,
         security_groups::routes,
         rebalances::routes,
+        preparations::routes,
         rolls::routes,
         notifications::routes,
         settings::routes,

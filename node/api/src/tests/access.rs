@@ -138,6 +138,7 @@ cluster viewer   GET    /v1/rules/hidden-rule
 cluster viewer   GET    /v1/backup-schedules/x
 cluster viewer   GET    /v1/migrations/red%2Fweb/receipt
 cluster viewer   GET    /v1/nodes/a/drain
+cluster viewer   GET    /v1/nodes/a/drain-preparation
 cluster viewer   GET    /v1/nodes/a/history
 cluster viewer   GET    /v1/nodes/a/restore
 cluster viewer   GET    /v1/pools/local/usage
@@ -149,6 +150,7 @@ cluster operator POST   /v1/migrations/red%2Fweb/cancel
 cluster operator POST   /v1/nodes/a/cordon {"reason":"fan"}
 cluster operator POST   /v1/nodes/a/uncordon
 cluster operator POST   /v1/nodes/a/drain
+cluster operator POST   /v1/nodes/a/drain-preparation
 cluster operator POST   /v1/nodes/a/restore
 cluster operator POST   /v1/operations/x/pause
 cluster operator POST   /v1/operations/x/resume

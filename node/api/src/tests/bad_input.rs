@@ -191,6 +191,7 @@ POST  /v1/backup-targets/t/verify {"vm": "g"}
 POST  /v1/guests/g/start {"node": "a"}
 POST  /v1/guests/g/migrate {"target": "b"}
 POST  /v1/nodes/a/cordon {"reason": "fan"}
+POST  /v1/nodes/a/drain-preparation {"bandwidth_cap": 100000, "lifetime_seconds": 60}
 POST  /v1/nodes/a/drain {"plan": "0", "parallel": 1, "terms": {"retain_ms": 1}}
 POST  /v1/nodes/a/restore {"terms": {"streams": 1}}
 PATCH /v1/guests/g/settings {"description": "a", "vcpus": 2, "labels": {"a": "b"}, "tuning": {"pinned": true},

@@ -228,6 +228,7 @@ fn reports_of_migrations_are_in_the_document_as_they_are_written() {
         rounds_total: 1,
         memory_bytes: 1,
         from_disk_bytes: 1,
+        retained_memory: true,
         disk_bytes: 1,
         bytes: BytesByKind::default(),
         endpoints: vec![EndpointReport {

@@ -57,7 +57,7 @@ async fn the_vm_and_the_metrics_follow_a_standby_to_its_takeover() {
             512 << 20
         );
         for (node, text) in [
-            ("a", "lose their standbys"),
+            ("a", "have no standbys after"),
             ("b", "standbys of these VMs are dropped"),
         ] {
             let plan = world.get(&format!("/v1/nodes/{node}/drain")).await.ok();

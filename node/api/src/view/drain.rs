@@ -34,13 +34,14 @@ pub(in super::super) fn drain_plan(
     move_replicas: bool,
 ) -> DrainPlan {
     let past = PastMoves::of(state);
+    let switches_over = |id| {
+        let vm = state.guest(id);
+        vm.is_some_and(|vm| plan::switchover_target(state, vm).is_some())
+    };
     let steps = planned.moves.iter().map(|one| {
-        let memory_bytes = state
-            .guest(one.guest)
-            .map_or(0, |g| g.template.memory_bytes);
-        let disk_bytes = state
-            .guest(one.guest)
-            .map_or(0, |vm| space.bytes_to_copy(state, vm, one.target));
+        let vm = state.guest(one.guest);
+        let memory_bytes = vm.map_or(0, |vm| vm.template.memory_bytes);
+        let disk_bytes = vm.map_or(0, |vm| space.bytes_to_copy(state, vm, one.target));
         let usage = usage.get(&one.guest.to_string());
         let written = usage.and_then(|usage| usage.dirty_bytes_per_second);
         let disk_writes = usage.and_then(|usage| usage.written_bytes_per_second);
@@ -48,21 +49,24 @@ pub(in super::super) fn drain_plan(
             guest: named_guest(state, one.guest),
             memory_bytes,
             offline: one.offline,
+            switchover: switches_over(one.guest),
             target: named_node(state, one.target),
             reasons: vec![one.reason.clone()],
             forecast: past
+                .like(vm.is_some_and(|vm| state.is_prepared_for(vm, one.target)))
                 .forecast(
                     (one.guest, memory_bytes),
                     (disk_bytes, disk_writes.unwrap_or(0)),
                     (node, one.target),
                     written,
                 )
-                .filter(|_| !one.offline),
+                .filter(|_| !one.offline && !switches_over(one.guest)),
         }
     });
     let steps: Vec<DrainStep> = steps.collect();
     let totals = steps
         .iter()
+        .filter(|step| !step.switchover)
         .map(|step| step.forecast.as_ref().map(|forecast| forecast.total_ms));
     let volumes = planned.volumes.iter().map(|one| DrainVolume {
         volume: named_volume(state, one.volume),
@@ -83,7 +87,7 @@ pub(in super::super) fn drain_plan(
         stopped_guests: state.stopped_on(node).len() as u64,
         warnings: [
             warnings(state, status, node),
-            blocked_warnings(state, node, &planned.blocked),
+            blocked_warnings(state, node, planned),
             standby_warnings(state, node, planned),
             volume_warnings(state, node, &planned.volumes),
         ]

@@ -52,8 +52,20 @@ impl<'a> Placements<'a> {
         let moved = moved.filter(|migration| migration.successor == epoch);
         let Some(migration) = moved else {
             let start = self.state.last_start(guest.id);
-            let event = start.filter(|event| event.at >= self.known_since)?;
             let loss = guest.controls.standby.last_loss.as_ref();
+            // The switchover of a drain has no such event.
+            if let Some(loss) =
+                loss.filter(|loss| loss.error.is_none() && loss.at >= self.known_since)
+                && start.is_none_or(|event| event.at < loss.at)
+            {
+                let source = named_node(self.state, loss.node).name;
+                return Some(Placed {
+                    at: loss.at.into(),
+                    actor: String::new(),
+                    reasons: vec![format!("switched over from {source}, which was drained")],
+                });
+            }
+            let event = start.filter(|event| event.at >= self.known_since)?;
             let took_over = loss.is_some_and(|loss| loss.error.is_none() && loss.at == event.at);
             let reason = match event.kind {
                 EventKind::FailedOver if took_over => "its standby on this node took over",

@@ -15,7 +15,7 @@ pub(in super::super) fn rebalance_plan(figures: &Figures, proposal: Proposal) ->
         space,
         loads,
     } = figures;
-    let past = PastMoves::of(state);
+    let past = PastMoves::of(state).like(false);
     let moves = proposal.moves.into_iter().filter_map(|one| {
         let (guest, load) = (state.guest(one.guest)?, loads.guest(one.guest));
         let memory_bytes = load.map_or(guest.template.memory_bytes, |load| load.resident_bytes);

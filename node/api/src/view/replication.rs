@@ -16,6 +16,7 @@ pub(in super::super) fn replication(state: &State, volume: &Volume) -> Option<ap
         if status == ReplicaState::Stale && replica.id == found.writer.replica {
             status = ReplicaState::Failed;
         }
+        let sharing = volume.sharing.iter().find(|one| one.replica == replica.id);
         api::Replica {
             node: named_node(state, replica.node),
             pool: named_pool(state, replica.pool),
@@ -28,6 +29,9 @@ pub(in super::super) fn replication(state: &State, volume: &Volume) -> Option<ap
                 .filter(|_| status == ReplicaState::Resyncing),
             resync_bytes: replica.resync_bytes,
             message: message.map(Into::into),
+            prepared: state.is_prepared_replica(volume, replica),
+            sharing_pending: sharing.is_some(),
+            sharing_error: sharing.and_then(|one| one.error.clone()),
         }
     });
     let digests = found.scrub.digests.unwrap_or_default();

@@ -130,6 +130,7 @@ impl AllOperations {
             OperationType::VolumeMove => (format!("move-volume {any} disk={disk}"), 2),
             OperationType::Scrub => (format!("scrub {any} disk={disk}"), 1),
             OperationType::Drain => (begin("drain", &node), 6),
+            OperationType::DrainPreparation => (begin("prepare-drain", &node), 3),
             OperationType::Rebalance => (format!("rebalance-vm {any}"), 1),
             OperationType::Roll => ("roll".into(), 32),
             OperationType::Upgrade => ("upgrade-cluster".into(), 16),

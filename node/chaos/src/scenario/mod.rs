@@ -148,6 +148,12 @@ pub(crate) enum Operation {
         transfer: Transfer,
         waits: bool,
     },
+    /// Unless it `waits`, the step returns when the copies have begun.
+    PrepareDrain {
+        node: NodeRef,
+        bandwidth: Option<u64>,
+        waits: bool,
+    },
     /// The step returns when the cluster has accepted the request.
     Request(String, Request),
     /// Cancels the operation in progress with this index, modulo their number.
@@ -188,6 +194,7 @@ impl Operation {
             Self::Migrate(_) => OperationType::Migration,
             Self::Upgrade(..) => OperationType::VmUpgrade,
             Self::Drain { .. } => OperationType::Drain,
+            Self::PrepareDrain { .. } => OperationType::DrainPreparation,
             Self::Change {
                 change: HardwareChange::Grow,
                 ..

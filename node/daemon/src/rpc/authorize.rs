@@ -5,8 +5,8 @@ use godwit_control_plane::state::State;
 use godwit_proto::cluster::{
     AbortCause, BackupCommand, CertificateCommand, ClusterCommand, Command, GuestCommand,
     GuestControl, HealthCommand, Job, MigrationCommand, NodeCommand, NotifyCommand, PoolChange,
-    RebalanceCommand, ReplicaChange, ReplicaCommand, ResourceCommand, RetentionChange, RollChange,
-    StandbyChange,
+    PreparationChange, RebalanceCommand, ReplicaChange, ReplicaCommand, ResourceCommand,
+    RetentionChange, RollChange, StandbyChange,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{MigrationId, NodeId};
@@ -86,6 +86,15 @@ pub(crate) fn check(from: NodeId, command: &Command, state: &State) -> Result<()
         Command::Health(HealthCommand::Report(node, _)) => itself(*node, "report"),
         Command::Health(HealthCommand::Leader(..)) => leader("report on an HA pause"),
         Command::RaiseLevel(_) => leader("raise the feature level"),
+        Command::Node(NodeCommand::PrepareDrain { node, change }) => match **change {
+            PreparationChange::Start { roll: None, .. } => Ok(()),
+            PreparationChange::Start { .. } => leader("prepare the next node of a roll"),
+            PreparationChange::Expire(_) => leader("expire a preparation"),
+            PreparationChange::MemoryCopied(by, _) | PreparationChange::MemoryLost(by, _) => {
+                itself(by, "report on a copy of memory")
+            }
+            PreparationChange::MemoryFailed(..) => itself(*node, "report on a copy of memory"),
+        },
         Command::Node(NodeCommand::GrantLease { .. }) => leader("grant a lease"),
         Command::Node(NodeCommand::LapseLease { .. }) => leader("expire a lease"),
         Command::Guest(GuestCommand::Report(report)) => itself(report.node, "report"),
@@ -94,10 +103,10 @@ pub(crate) fn check(from: NodeId, command: &Command, state: &State) -> Result<()
             GuestControl::Standby(command)
                 if matches!(
                     command.change,
-                    StandbyChange::Assign | StandbyChange::ConfirmLoss
+                    StandbyChange::Assign | StandbyChange::ConfirmLoss | StandbyChange::SwitchOver
                 ) =>
             {
-                leader("assign a standby")
+                leader("assign a standby, or order its switchover")
             }
             GuestControl::Standby(command) => itself(command.node, "report on a standby"),
             GuestControl::Park(_) => leader("stop a VM for a drain"),
@@ -154,6 +163,7 @@ fn reporter(state: &State, command: &ReplicaCommand) -> Result<Option<NodeId>, C
         | ReplicaChange::Confirm(id, _)
         | ReplicaChange::Mismatch { replica: id, .. }
         | ReplicaChange::Yield(id, _)
+        | ReplicaChange::Shared(id, _)
         | ReplicaChange::Erased(id) => Some(*id),
         ReplicaChange::Report(term, _) => replication
             .and_then(|found| found.writers().find(|writer| writer.term == *term))

@@ -52,6 +52,7 @@ pub(crate) struct PeerRpc {
     pub(crate) jobs: Arc<crate::jobs::Jobs>,
     pub(crate) disk_leases: Arc<DiskLeases>,
     pub(crate) mesh: Arc<Forwarding>,
+    pub(crate) prepared_memory: Arc<crate::vms::prepared_memory::PreparedMemory>,
 }
 
 impl PeerRpc {
@@ -124,6 +125,7 @@ impl PeerRpc {
                 let text = "volumes are copied as replicas";
                 return Err(CodedError::new(ErrorCode::NotFound, text));
             }
+            PeerRequest::AwaitMemory(copy) => self.prepared_memory.receive(from, *copy).await?,
             PeerRequest::ReadDiskLease { guest } => self.disk_leases.respond(guest).await,
             PeerRequest::Data(request) => return self.jobs.answer(from, *request).await,
             PeerRequest::WasRecovered => self

@@ -6,15 +6,12 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use godwit_control_plane::agent::Launch;
-use godwit_control_plane::controller;
-use godwit_control_plane::ownership::Origin;
 use godwit_control_plane::state::State;
 use godwit_guest::guest_process::client::{Client, ClientError, ConsoleStream};
 use godwit_proto::api::{GuestUsage, HostUsage, NodeUsage, StallReason};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::guest::HugePages;
-use godwit_proto::id::{Epoch, GuestId, MigrationId, NodeId};
+use godwit_proto::id::{GuestId, MigrationId, NodeId};
 use godwit_proto::peer::{PeerRequest, PeerResponse};
 use godwit_proto::process::{ConsoleSession, MigrateRequest};
 use godwit_raft::Replica;
@@ -263,20 +260,9 @@ impl VmHandlers {
     /// Starts a process on this node that waits for the forecast of a guest's migration to here.
     /// Returns its address and a token.
     async fn await_forecast(&self, guest: GuestId) -> Result<(String, String), CodedError> {
-        let prepared = self.replica.with_state(|state| {
-            let found = state.guest(guest)?;
-            let launch = Launch {
-                guest,
-                name: found.meta.name.clone(),
-                epoch: Epoch::new(0),
-                leased: false,
-                origin: Origin::Moved,
-                lease_pool: None,
-                lease: state.settings().lease,
-                machine: controller::machine(state, found),
-            };
-            Some((launch, migrations::of_guest(state, guest)))
-        });
+        let prepared = self
+            .replica
+            .with_state(|state| migrations::stand_in(state, guest));
         let (launch, moves) = prepared.ok_or_else(no_guest)?;
         self.with_guests(move |guests| guests.await_forecast(launch, moves))
             .await

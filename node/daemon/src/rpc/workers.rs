@@ -7,8 +7,8 @@ use godwit_control_plane::state::State;
 use godwit_proto::cluster::{
     BackupCommand, CertificateCommand, ClusterCommand, Command, CordonCause, Entry, GuestCommand,
     GuestControl, GuestFact, HealthCommand, Job, JobPhase, Labels, MigrationCommand, Node,
-    NodeCommand, NotifyCommand, OperationKind, OwnCordon, PoolChange, ReplicaChange,
-    ResourceCommand, RetentionChange, Task, released_text,
+    NodeCommand, NotifyCommand, OperationKind, OwnCordon, PoolChange, PreparationChange,
+    ReplicaChange, ResourceCommand, RetentionChange, Task, released_text,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::firmware::Firmware;
@@ -119,6 +119,7 @@ impl Worker<'_> {
             },
             PeerRequest::Cancel { migration } => self.takes_part_in(*migration),
             PeerRequest::AwaitForecast { guest } => self.hosts(*guest),
+            PeerRequest::AwaitMemory(copy) => self.hosts(copy.guest),
             PeerRequest::EndGuest { guest } => self.may_stop(*guest),
             PeerRequest::ReadCephKey { .. } => self.node().is_some_and(Node::may_have_ceph_keys),
             PeerRequest::Data(request) => match &**request {
@@ -206,6 +207,7 @@ impl Worker<'_> {
                     | ReplicaChange::Erased(_)
                     | ReplicaChange::Mismatch { .. }
                     | ReplicaChange::Yield(..)
+                    | ReplicaChange::Shared(..)
                     | ReplicaChange::Report(..)
             ),
             Command::Backup(BackupCommand::BeginJob(_, node)) => *node == self.id,
@@ -290,6 +292,13 @@ impl Worker<'_> {
                 let mut moves = plan.iter().flat_map(|plan| &plan.moves);
                 *node == self.id && moves.all(|one| self.holds(one.guest))
             }
+            NodeCommand::PrepareDrain { node, change } => match **change {
+                PreparationChange::MemoryCopied(by, _) | PreparationChange::MemoryLost(by, _) => {
+                    by == self.id
+                }
+                PreparationChange::MemoryFailed(..) => *node == self.id,
+                PreparationChange::Start { .. } | PreparationChange::Expire(_) => false,
+            },
             NodeCommand::Remove { node, force: false } => *node == self.id,
             _ => false,
         }

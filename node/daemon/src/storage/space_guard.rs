@@ -178,15 +178,14 @@ impl SpaceGuard {
     }
 
     async fn measure(&self, nodes: impl FnOnce(&State) -> BTreeSet<NodeId>) -> Space {
-        let (revision, nodes) = self
+        let (mut space, nodes) = self
             .log
-            .with_state(|state| (state.revision(), nodes(state)));
+            .with_state(|state| (Space::before(state), nodes(state)));
         let mut asked = JoinSet::new();
         for node in nodes {
             let requests = self.requests.clone();
             asked.spawn(async move { (node, requests.host_usage(node).await) });
         }
-        let mut space = Space::at(revision);
         while let Some(response) = asked.join_next().await {
             // Without its own fresh figures this node cannot tell how much has arrived.
             if let Ok((node, Some(usage))) = response

@@ -391,6 +391,10 @@ impl AgentLoop {
                         .take()
                         .map(|token| self.tokens.resolve(session, token));
                 }
+                // A released version would close its connection at each attempt. The drain migrates the VM instead.
+                if *request == StandbyRequest::SwitchOver && guests.outdated().contains(&guest) {
+                    return Ok(());
+                }
                 if *request == StandbyRequest::TakeOver {
                     // The other task may not have passed on the latest renewal yet.
                     self.prove();

@@ -3,9 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use godwit_control_plane::agent::Launch;
+use godwit_control_plane::controller;
+use godwit_control_plane::ownership::Origin;
 use godwit_control_plane::state::State;
 use godwit_proto::cluster::{Command, MigrationCommand, MigrationReason};
-use godwit_proto::id::{GuestId, MigrationId, NodeId};
+use godwit_proto::id::{Epoch, GuestId, MigrationId, NodeId};
 use godwit_proto::process::MigrateRequest;
 
 use super::disk_copy;
@@ -15,10 +18,29 @@ use crate::consensus::cluster_log::ClusterLog;
 const RECEIPT_TRIES: u32 = 20;
 const RECEIPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// The migrations of a guest.
+/// The IDs under which a node may retain the memory of a guest: those of its migrations, and of its prepared copy.
 pub(crate) fn of_guest(state: &State, guest: GuestId) -> Vec<MigrationId> {
     let of_guest = state.migrations().filter(|found| found.guest == guest);
-    of_guest.map(|found| found.id).collect()
+    let prepared = state
+        .guest(guest)
+        .and_then(|guest| Some(state.prepared_vm(guest)?.memory?.copy.id));
+    of_guest.map(|found| found.id).chain(prepared).collect()
+}
+
+/// A process that stands in for a guest on this node, without ever running it, and the IDs of the memory that it may take.
+pub(crate) fn stand_in(state: &State, guest: GuestId) -> Option<(Launch, Vec<MigrationId>)> {
+    let found = state.guest(guest)?;
+    let launch = Launch {
+        guest,
+        name: found.meta.name.clone(),
+        epoch: Epoch::new(0),
+        leased: false,
+        origin: Origin::Moved,
+        lease_pool: None,
+        lease: state.settings().lease,
+        machine: controller::machine(state, found),
+    };
+    Some((launch, of_guest(state, guest)))
 }
 
 /// The request for the source's process to carry out a migration. `None` if the state does not have the migration.

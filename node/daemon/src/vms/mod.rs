@@ -8,6 +8,7 @@ pub(crate) mod lease_renewals;
 pub(crate) mod ledger;
 pub(crate) mod migration_tokens;
 pub(crate) mod migrations;
+pub(crate) mod prepared_memory;
 pub(crate) mod processes;
 pub(crate) mod stalls;
 pub(crate) mod standby_arbiter;

@@ -161,13 +161,22 @@ impl Client {
         request: &Request,
         stop: Option<BorrowedFd<'_>>,
     ) -> Result<Response, ClientError> {
+        self.request_within(request, stop, ANSWER_TIME)
+    }
+
+    fn request_within(
+        &mut self,
+        request: &Request,
+        stop: Option<BorrowedFd<'_>>,
+        limit: Duration,
+    ) -> Result<Response, ClientError> {
         let frame = request
             .to_frame(self.version)
             .map_err(ConnectionError::from)?;
         match self.connection.send(&frame) {
             // A guest process that ends sends the reason and hangs up: the reason can still be
             // read.
-            Ok(()) | Err(ConnectionError::Closed) => self.receive(stop, ANSWER_TIME),
+            Ok(()) | Err(ConnectionError::Closed) => self.receive(stop, limit),
             Err(error) => Err(error.into()),
         }
     }

@@ -18,6 +18,7 @@ mod console_sessions;
 mod control;
 mod in_place;
 mod limits;
+mod memory_copy;
 mod moving;
 mod owned;
 mod snapshot;
@@ -104,8 +105,9 @@ pub struct GuestSlot {
     forecast_identities: Mutex<ForecastIdentities>,
     /// The certificate by which sources know this process, if it has waited for its guest.
     awaited_as: OnceLock<Fingerprint>,
-    /// How the guest came here; `None` if it did not, or has been moved away since.
+    /// The copy of the memory that another host may retain: from the guest's arrival, or from a later [`Request::CopyMemory`].
     arrived: Mutex<Option<Arrived>>,
+    memory_copies: memory_copy::MemoryCopies,
     /// The guest's mandate and its moves in a cluster.
     cluster: Cluster,
     /// The taps that this process was handed for the guest.
@@ -172,6 +174,7 @@ impl GuestSlot {
             forecast_identities: Mutex::default(),
             awaited_as: OnceLock::new(),
             arrived: Mutex::new(None),
+            memory_copies: memory_copy::MemoryCopies::default(),
             cluster: Cluster::new(machine.clone(), options.files.clone()),
             taps: Taps::default(),
             shared_memory: Mutex::default(),
@@ -351,6 +354,8 @@ impl GuestSlot {
                 return Ok(Response::Migrating(progress));
             }
             Request::CancelMigration => self.cancel_migration(),
+            Request::CopyMemory(copy) => self.copy_memory(copy.0, &copy.1)?,
+            Request::CancelMemoryCopy(id) => self.cancel_memory_copy(Some(id)),
             Request::InjectFaults { faults } => self.inject_faults(&faults)?,
             Request::Mandate(mandate) => self.take_mandate(mandate)?,
             Request::Prove(proof) => self.holder().prove(proof),
@@ -449,6 +454,7 @@ impl GuestSlot {
         let mut is_gone = true;
         if let Slot::Present(present) = before {
             self.cancel_migration();
+            self.cancel_memory_copy(None);
             present.consoles.leave();
             present.guest.interrupt();
             if matches!(*self.migration(), Migration::Arriving) {

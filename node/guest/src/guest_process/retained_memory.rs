@@ -29,10 +29,13 @@ use std::time::{Duration, Instant};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::MigrationId;
 use godwit_proto::process::{REQUEST_LIMITS, Request, Response, VERSIONS};
+use godwit_vmm::guest::InheritedResources;
 
+use super::client::Client;
 use super::connection::{Connection, ConnectionError, Received};
 use super::handover;
 use godwit_system::socket::Socket;
+use godwit_system::unix_path;
 use godwit_system::wait::{self, Watched};
 
 /// How long a client may take to send its request.
@@ -121,6 +124,41 @@ pub fn start(memory: &File, migration: MigrationId, time: Duration) -> io::Resul
     }
 }
 
+/// Whether the keeper of the memory that `migration` left is running.
+#[must_use]
+pub fn exists(migration: MigrationId) -> bool {
+    let connected = socket_of(migration).and_then(|socket| unix_path::connect_at_once(&socket));
+    connected.map_or_else(|error| error.kind() == io::ErrorKind::WouldBlock, |_| true)
+}
+
+/// Takes the memory that `migration` left, which ends its keeper. `None` if it is not retained here.
+#[must_use]
+pub fn take(migration: MigrationId) -> Option<InheritedResources> {
+    let socket = socket_of(migration).ok()?;
+    match Client::connect(&socket).and_then(Client::take_over) {
+        Ok((inherited, left_by)) => (left_by == Some(migration)).then_some(inherited),
+        Err(error) => {
+            tracing::debug!(%error, "the VM's memory is not retained here");
+            None
+        }
+    }
+}
+
+/// Checks that this host could retain `bytes` more, without being short of memory.
+///
+/// # Errors
+/// It could not.
+pub fn check_capacity(bytes: u64) -> Result<(), CodedError> {
+    let meminfo = fs::read_to_string("/proc/meminfo").unwrap_or_default();
+    if !is_short(&meminfo, bytes) {
+        return Ok(());
+    }
+    let mib = bytes >> 20;
+    let text =
+        format!("a copy of {mib} MiB would leave the target less than a tenth of its memory");
+    Err(CodedError::new(ErrorCode::Memory, text))
+}
+
 /// The line that a keeper writes when it is ready. Any other line is an error.
 const READY: &str = "ready";
 /// How long a keeper may take to write it.
@@ -146,7 +184,7 @@ pub fn keep(migration: MigrationId, time: Duration) -> Result<(), CodedError> {
         let [somebody] = wait::ready(watched, Some(look)).map_err(failed)?;
         if !somebody {
             let meminfo = fs::read_to_string("/proc/meminfo").unwrap_or_default();
-            if Instant::now() >= deadline || is_short(&meminfo) {
+            if Instant::now() >= deadline || is_short(&meminfo, 0) {
                 return Ok(());
             }
             continue;
@@ -165,14 +203,14 @@ pub fn keep(migration: MigrationId, time: Duration) -> Result<(), CodedError> {
 /// How often a keeper looks whether its host runs short of memory.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// Whether less than a tenth of the host's memory is available.
-fn is_short(meminfo: &str) -> bool {
+/// Whether less than a tenth of the host's memory is available, after `more_bytes` are taken.
+fn is_short(meminfo: &str, more_bytes: u64) -> bool {
     let kib = |name: &str| {
         let line = meminfo.lines().find_map(|line| line.strip_prefix(name))?;
         line.split_whitespace().next()?.parse::<u64>().ok()
     };
     match (kib("MemAvailable:"), kib("MemTotal:")) {
-        (Some(available), Some(total)) => available < total / 10,
+        (Some(available), Some(total)) => available.saturating_sub(more_bytes >> 10) < total / 10,
         _ => false,
     }
 }
@@ -210,14 +248,14 @@ mod tests {
     use std::thread;
 
     use super::*;
-    use crate::guest_process::client::Client;
 
     #[test]
     fn a_host_is_short_of_memory_when_less_than_a_tenth_is_available() {
         let host = |available: u64| format!("MemTotal: 1000 kB\nMemAvailable: {available} kB\n");
-        assert!(is_short(&host(99)));
-        assert!(!is_short(&host(100)));
-        assert!(!is_short(""), "nothing is known");
+        assert!(is_short(&host(99), 0));
+        assert!(!is_short(&host(100), 0));
+        assert!(is_short(&host(199), 100 << 10));
+        assert!(!is_short("", 0), "nothing is known");
     }
 
     #[test]

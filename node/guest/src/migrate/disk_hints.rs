@@ -28,6 +28,14 @@ impl DisksPort {
         })
     }
 
+    /// No disks, and so no hints.
+    pub(super) fn none(guest: &Guest) -> Arc<dyn GuestDisks> {
+        Arc::new(Self {
+            hints: guest.ram().disk_hints().clone(),
+            disks: Vec::new(),
+        })
+    }
+
     fn content(&self, disk: &str) -> Option<&DiskContent> {
         self.disks
             .iter()
@@ -38,7 +46,7 @@ impl DisksPort {
 
 impl GuestDisks for DisksPort {
     fn has_hints(&self) -> bool {
-        !self.hints.is_unused()
+        !self.hints.is_unused() && !self.disks.is_empty()
     }
 
     fn hints(&self, pages: Range<u64>) -> Vec<(String, Vec<(u64, u64)>)> {

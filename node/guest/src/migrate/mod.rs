@@ -18,7 +18,7 @@ pub use arrived::Arrived;
 pub use described::Described;
 pub use forecast_identities::ForecastIdentities;
 pub use ports::{FollowingPort, GuestPort, LogPort, MemoryPort};
-pub use source::{Leaver, forecast, move_guest};
+pub use source::{Leaver, copy_memory, forecast, move_guest};
 pub(crate) use target::all;
 pub use target::{Door, Here, Rest, receive_for_bench, receive_guest};
 

@@ -121,6 +121,27 @@ impl ports::DirtyLog for LogPort {
     }
 }
 
+/// A log that never has a page.
+pub(super) struct NoLog;
+
+impl ports::DirtyLog for NoLog {
+    fn start(&self) -> Result<(), PortError> {
+        Ok(())
+    }
+
+    fn collect(&self, _: &mut PageSet) -> Result<(), PortError> {
+        Ok(())
+    }
+
+    fn arm(&self, _: &PageSet) -> Result<(), PortError> {
+        Ok(())
+    }
+
+    fn stop(&self) -> Result<(), PortError> {
+        Ok(())
+    }
+}
+
 /// A guest that can be paused, saved and restored, and that runs only while its mandate allows it.
 pub struct GuestPort {
     guest: Arc<Guest>,

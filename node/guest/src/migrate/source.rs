@@ -10,6 +10,7 @@ use godwit_migration::driver::{self, Controls, Reconnect, SourceGuest};
 use godwit_migration::fault::Faults;
 use godwit_migration::forecast::Forecast;
 use godwit_migration::options::Options;
+use godwit_migration::page::DigestTable;
 use godwit_migration::page::wire::MAX_PAGES;
 use godwit_migration::ports::{DirtyLog, GuestMemory};
 use godwit_migration::report::{Outcome, Receipt};
@@ -23,10 +24,11 @@ use godwit_proto::record::Record;
 use godwit_vmm::guest::Guest;
 use godwit_vmm::memory::heap;
 use tokio::runtime::Runtime;
+use tokio::sync::watch;
 
 use super::disk_hints::DisksPort;
 use super::disks::{Disks, LogWithDisks, MemoryAndDisks, written_bytes};
-use super::ports::unit_pages;
+use super::ports::{NoLog, unit_pages};
 use super::threads::{Threads, processors};
 use super::{
     Arrived, ForecastIdentities, GuestPort, LogPort, MemoryPort, fault, fit, joined, run_on,
@@ -70,7 +72,8 @@ pub fn move_guest(
 ) -> Result<Receipt, CodedError> {
     let replicated_bytes = leaver.mirrors.migrated_bytes();
     let faults = controls.faults.clone();
-    let (runtime, mut plan) = Plan::of(guest, request, leaver, arrived, None, &faults, known)?;
+    let scope = Scope::Migration;
+    let (runtime, mut plan) = Plan::of(guest, request, leaver, arrived, scope, &faults, known)?;
     let asked = Request {
         asked_by: request.asked_by.clone(),
         why: request.why.clone(),
@@ -119,7 +122,8 @@ pub fn forecast(
         .and_then(|_| Disks::of(guest, &request.replicated_disks));
     // The memory that the target has kept of the guest is for the real move.
     let (faults, watched) = (controls.faults.clone(), guest.clone());
-    let (runtime, mut plan) = Plan::of(watched, request, leaver, None, disks, &faults, known)?;
+    let scope = disks.map_or(Scope::Migration, Scope::WithDisks);
+    let (runtime, mut plan) = Plan::of(watched, request, leaver, None, scope, &faults, known)?;
     runtime.block_on(async {
         let link = plan.connect().await?;
         let (reconnect, ports) = (plan.reconnect, plan.ports);
@@ -139,6 +143,47 @@ pub fn forecast(
     })
 }
 
+/// Copies the memory of `guest` once to the target of `request`, which retains it (PRE-03). Returns the digests of that copy.
+/// It starts from the one that `arrived` describes, if the target has that.
+///
+/// # Errors
+/// The target was not reached or has rejected the guest, or the copy has failed or was canceled.
+pub fn copy_memory(
+    guest: Arc<Guest>,
+    request: &MigrateRequest,
+    leaver: Leaver,
+    arrived: Option<Arrived>,
+    cancel: watch::Receiver<bool>,
+) -> Result<Arrived, CodedError> {
+    let (faults, known) = (Faults::default(), Mutex::default());
+    let scope = Scope::MemoryOnly;
+    let (runtime, mut plan) = Plan::of(guest, request, leaver, arrived, scope, &faults, &known)?;
+    let fresh = || DigestTable::new(plan.offer.pages, driver::digest_seed(&plan.offer));
+    let copy = Arrived {
+        by: plan.offer.migration,
+        digests: plan.ports.had.clone().unwrap_or_else(|| Arc::new(fresh())),
+    };
+    plan.ports.had = Some(copy.digests.clone());
+    run_on(&runtime, async move {
+        let link = plan.connect().await?;
+        let controls = Controls {
+            cancel,
+            progress: watch::Sender::new(None),
+            faults,
+            window: None,
+        };
+        let (reconnect, ports) = (plan.reconnect, plan.ports);
+        let (offer, options, asked) = (plan.offer, plan.options, Request::default());
+        let receipt =
+            driver::migrate(link, reconnect, ports, offer, options, asked, controls).await;
+        match receipt.outcome.as_ref().map_or(&[][..], Outcome::errors) {
+            [error] if error.code() == ErrorCode::OnlyForecast => Ok(copy),
+            [error] => Err(error.clone()),
+            reasons => Err(super::all(reasons)),
+        }
+    })
+}
+
 /// Replaces the error of a target that knows no required fields. It takes their flag, bit 15, for a part of the version.
 fn explain_old_target(reasons: &mut [CodedError]) {
     for reason in reasons {
@@ -148,6 +193,16 @@ fn explain_old_target(reasons: &mut [CodedError]) {
                 .with_fix("upgrade the target, or choose another one");
         }
     }
+}
+
+/// What a [`Plan`] sends.
+enum Scope {
+    /// The memory, with its changes.
+    Migration,
+    /// Samples of these disks too, for a forecast.
+    WithDisks(Arc<Disks>),
+    /// One pass over the memory. It needs no dirty log, so it neither slows the guest nor excludes other requests.
+    MemoryOnly,
 }
 
 /// A migration whose request is valid.
@@ -167,7 +222,7 @@ impl Plan {
         request: &MigrateRequest,
         leaver: Leaver,
         arrived: Option<Arrived>,
-        sampled_disks: Option<Arc<Disks>>,
+        scope: Scope,
         faults: &Faults,
         known: &Mutex<ForecastIdentities>,
     ) -> Result<(Runtime, Self), CodedError> {
@@ -190,12 +245,14 @@ impl Plan {
             return Err(CodedError::new(ErrorCode::Usage, text));
         }
         let arrived = arrived.filter(|_| options.mode != Mode::Local);
-        let (memory, log) = (MemoryPort::new(&guest), LogPort::new(&guest));
-        let (memory, log): (Arc<dyn GuestMemory>, Arc<dyn DirtyLog>) = match sampled_disks {
-            None => (Arc::new(memory), Arc::new(log)),
-            Some(disks) => {
+        options.copies_only = matches!(scope, Scope::MemoryOnly);
+        let memory = MemoryPort::new(&guest);
+        let (memory, log): (Arc<dyn GuestMemory>, Arc<dyn DirtyLog>) = match scope {
+            Scope::Migration => (Arc::new(memory), Arc::new(LogPort::new(&guest))),
+            Scope::MemoryOnly => (Arc::new(memory), Arc::new(NoLog)),
+            Scope::WithDisks(disks) => {
                 let log = LogWithDisks {
-                    memory: log,
+                    memory: LogPort::new(&guest),
                     disks: disks.clone(),
                 };
                 (Arc::new(MemoryAndDisks { memory, disks }), Arc::new(log))
@@ -220,7 +277,8 @@ impl Plan {
             bandwidth_cap: options.bandwidth_cap,
             cable: faults.cable(),
             request_tcp: request.terms.transport == Some(Transport::Tcp),
-            needs_digests: request.terms.retain_ms.is_some_and(|time| time > 0),
+            needs_digests: options.copies_only
+                || request.terms.retain_ms.is_some_and(|time| time > 0),
             threads: Some(threads.clone()),
             pre_copy_timeout: Some(Tuning::PRE_COPY_TIMEOUT),
             ..Tuning::default()
@@ -235,7 +293,11 @@ impl Plan {
             },
             ports: SourceGuest {
                 memory,
-                disks: DisksPort::of(&guest),
+                disks: match options.copies_only {
+                    // Such a target has only scratch files.
+                    true => DisksPort::none(&guest),
+                    false => DisksPort::of(&guest),
+                },
                 log,
                 had: arrived.map(|arrived| arrived.digests),
                 threads,

@@ -1,5 +1,6 @@
 //! The target of a migration: takes a guest over.
 
+use std::fs::File;
 use std::path::Path;
 use std::sync::{Arc, Mutex, mpsc};
 use std::thread;
@@ -53,6 +54,8 @@ pub struct Here {
     pub serial: Option<SerialSpec>,
     /// Whether to accept a guest that may need more memory than is free.
     pub overcommit: bool,
+    /// Whether the source sends only its memory, which this process then retains.
+    pub retains_memory: bool,
     /// The processor that runs the vCPUs of a benchmark's test guests. Other guests use that of
     /// their machine.
     pub processor: ProcessorChoice,
@@ -155,6 +158,9 @@ pub fn receive_guest(
                 if !outcome.is_forecast() {
                     fault::report_missed(&faults);
                     return Ok(outcome);
+                }
+                if let Some(copy) = locked(&host.copy).take() {
+                    host.machine.retain_copy(copy);
                 }
                 tracing::info!("a source completed a forecast; still waiting for the migration");
                 receiver = again;
@@ -348,6 +354,8 @@ struct Host {
     guest: Mutex<Option<Arc<Guest>>>,
     /// The migration by which the guest comes, if the memory that it leaves behind can be reused.
     by: Mutex<Option<MigrationId>>,
+    /// The memory that is to be retained once it is complete.
+    copy: Mutex<Option<(MigrationId, File)>>,
     teller: mpsc::Sender<Told>,
 }
 
@@ -364,6 +372,7 @@ impl Host {
             here,
             guest: Mutex::new(None),
             by: Mutex::new(None),
+            copy: Mutex::new(None),
             teller,
         })
     }
@@ -411,19 +420,6 @@ impl Host {
         }
     }
 
-    /// Takes over the memory that the guest left here by `migration`, if it is still kept.
-    fn kept_memory(migration: MigrationId) -> Option<InheritedResources> {
-        let socket = retained_memory::socket_of(migration).ok()?;
-        let taken = Client::connect(&socket).and_then(Client::take_over);
-        match taken {
-            Ok((inherited, left_by)) => (left_by == Some(migration)).then_some(inherited),
-            Err(error) => {
-                tracing::debug!(%error, "the guest's memory is not kept here");
-                None
-            }
-        }
-    }
-
     /// Takes over the memory and taps of the guest that are on this host. With a node's description only
     /// the guest's own are taken, because a source could name those of another guest.
     fn inherited(&self, offer: &Offer) -> Result<Option<InheritedResources>, CodedError> {
@@ -446,7 +442,7 @@ impl Host {
                 .retained
                 .map(|retained| retained.migration)
                 .filter(is_its_own)
-                .and_then(Self::kept_memory)),
+                .and_then(retained_memory::take)),
         }
     }
 }
@@ -472,7 +468,12 @@ impl TargetHost for Host {
         let is_forecast = self.machine.described().is_some() && holder.mandate().is_none();
         let memory = MemoryPort::new(&guest);
         let port = Arc::new(GuestPort::arriving(guest.clone(), holder).with_mirrors(mirrors));
-        if is_forecast && let Some(disks) = Disks::of(&guest, &[]) {
+        if self.here.retains_memory {
+            let file = guest.ram().file().try_clone();
+            let file =
+                file.map_err(|error| vec![CodedError::from_error(ErrorCode::Other, &error)])?;
+            *locked(&self.copy) = Some((offer.migration, file));
+        } else if is_forecast && let Some(disks) = Disks::of(&guest, &[]) {
             return Ok(Prepared {
                 memory: Arc::new(MemoryAndDisks { memory, disks }),
                 disks: DisksPort::of(&guest),

@@ -6,20 +6,20 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use godwit_client::{Call, Client, Document, Subject};
 use godwit_proto::api::{
-    DrainEffect, DrainPlan, DrainStep, Failure, Migration, Node, NodeState, Operation,
-    OperationState, OperationStatus, Reason, Restore, ReturnState, Scheduling, StartDrain,
-    StartRestore, Survival, Written,
+    DrainEffect, Failure, Migration, Node, NodeState, Operation, OperationState, OperationStatus,
+    PrepareDrain, Reason, Restore, ReturnState, Scheduling, StartDrain, StartRestore, Survival,
+    Written,
 };
-use godwit_proto::cluster::FeatureLevel;
+use godwit_proto::cluster::{FeatureLevel, Preparation};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::migrate::Terms;
 
 use godwit_system::size::{Size, bytes};
 
-use super::drain_volumes;
+use super::drain_plan::plan_text;
+use super::{drain_volumes, prepare_drain};
 use crate::cli::common::find::Purpose;
 use crate::cli::common::session::{LOOK_EVERY, Session};
-use crate::cli::common::table::Table;
 use crate::cli::common::terms::TransportArg;
 use crate::cli::common::waiting::{Wait, check_timeout, tell_on_interrupt};
 
@@ -41,6 +41,19 @@ pub(crate) struct Drain {
     /// Show the target node for each VM without changing anything
     #[arg(long, visible_alias = "dry-run", group = "what")]
     plan: bool,
+    /// Copy the VMs' disks and memory to their targets in the background, so that a later drain sends only changes. With
+    /// --plan, show how far that is; with --abort, release the copies
+    #[arg(long, conflicts_with_all = ["pause", "resume", "force", "skip_stopped", "move_replicas", "stop_blocked", "parallel", "urgent", "transport", "retain"])]
+    prepare: bool,
+    /// With --prepare, release the copies after this many seconds if the node was not drained [default: 86400]
+    #[arg(
+        long,
+        value_name = "SECONDS",
+        requires = "prepare",
+        conflicts_with = "what"
+    )]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=i64::from(Preparation::MAX_LIFETIME_S)))]
+    expire_after: Option<u32>,
     /// Pause the drain; migrations in progress complete, but no new ones start
     #[arg(long, group = "what")]
     pause: bool,
@@ -76,7 +89,7 @@ pub(crate) struct Drain {
     /// Maximum concurrent migrations, subject to the cluster's limits
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     parallel: Option<u32>,
-    /// Bandwidth limit per migration, in bytes per second; accepts K, M or G
+    /// Bandwidth limit per migration, in bytes per second; accepts K, M or G. With --prepare, the limit for all copies [default: 24M]
     #[arg(long, value_name = "SIZE")]
     bandwidth: Option<Size>,
     /// Do not yield CPU time to VMs; the drain completes sooner on busy nodes, but slows their VMs
@@ -133,6 +146,23 @@ impl Standstill {
 impl Drain {
     pub(crate) fn execute(&self, session: &mut Session) -> Result<(), CodedError> {
         let name = &session.find::<Node>(&self.node, Purpose::End)?;
+        match (self.prepare, self.plan, self.abort) {
+            (false, ..) => {}
+            (true, true, _) => return prepare_drain::show(session, name),
+            (true, _, true) => return prepare_drain::abort(session, name),
+            (true, ..) => {
+                let request = PrepareDrain {
+                    bandwidth_cap: self.bandwidth.map(|size| size.0),
+                    lifetime_seconds: self.expire_after,
+                };
+                let waiting = prepare_drain::Waiting {
+                    detach: self.detach,
+                    waits_for_blocked: self.wait,
+                    timeout: self.timeout,
+                };
+                return prepare_drain::begin(session, name, &request, waiting);
+            }
+        }
         if self.plan {
             let plan = session
                 .client
@@ -250,7 +280,7 @@ pub(crate) fn follow(
             _ => canceled(),
         };
     };
-    let record = session.follower().follow(Subject::Drain(id), |_| {
+    let record = session.follower().follow(Subject::Drain(id), |record| {
         let mut now = session.poll(&show_node)?;
         let operation: Operation = session.poll(&session.client.show(id))?;
         if operation.ended.is_some() {
@@ -262,7 +292,15 @@ pub(crate) fn follow(
         now.guests = left
             .map_or(0, |(total, moved)| total.saturating_sub(moved))
             .max(now.guests);
-        let standing = left_of(&now, Some(&operation));
+        let mut standing = left_of(&now, Some(&operation));
+        // Otherwise these begin with the blockers.
+        if operation.blockers.is_empty() && operation.volume_blockers.is_empty() {
+            let reasons = record
+                .waits_for
+                .iter()
+                .filter(|_| begun.elapsed() >= STANDSTILL_WITHOUT_PLACE);
+            standing.extend(reasons.flat_map(|reason| ["\n  ", reason]));
+        }
         if standing != told {
             session.say(&standing);
             told = standing;
@@ -435,92 +473,6 @@ pub(crate) fn held_up_by(drain: Option<&Operation>) -> impl Iterator<Item = Stri
     vms.chain(volumes)
 }
 
-fn plan_text(plan: &DrainPlan) -> String {
-    let node = &plan.node.name;
-    let mut text = match plan.steps.len() {
-        0 if plan.blocked.is_empty() && plan.stopped_guests == 0 => {
-            format!("node {node} has no VMs\n")
-        }
-        0 => String::new(),
-        _ => {
-            let mut table = Table::new(&[
-                "VM", "MEMORY", "TARGET", "TIME", "DOWNTIME", "RISK", "REASON",
-            ]);
-            for step in &plan.steps {
-                table.row(step_row(step));
-            }
-            format!("{table}\n")
-        }
-    };
-    for blocked in &plan.blocked {
-        let error = CodedError::from(blocked.failure.clone());
-        text.push_str(&format!(
-            "{} would not migrate: {error}\n",
-            blocked.guest.name
-        ));
-    }
-    text.push_str(&drain_volumes::plan_text(plan));
-    match plan.total_ms {
-        Some(total) if !plan.steps.is_empty() => {
-            text.push_str(&format!("estimated total time: {}\n", span(total)));
-        }
-        None if plan.steps.iter().any(|step| step.offline) => {
-            text.push_str("no time estimate for copying the disks of stopped VMs\n");
-        }
-        None => text.push_str("no time estimates until a VM in this cluster has migrated\n"),
-        Some(_) => {}
-    }
-    if plan.steps.len() + plan.blocked.len() > 0 {
-        text.push_str(&format!(
-            "failover after the drain: {}\n",
-            survival(&plan.after)
-        ));
-    }
-    if plan.moves_vote {
-        text.push_str(&format!("the vote of node {node} moves to another node\n"));
-    }
-    for warning in &plan.warnings {
-        text.push_str(&format!("warning: {warning}\n"));
-    }
-    if let Some(refused) = &plan.refused {
-        let error = CodedError::from(refused.clone());
-        text.push_str(&format!("rejected without --force: {error}\n"));
-    }
-    text
-}
-
-fn step_row(step: &DrainStep) -> Vec<String> {
-    let forecast = step.forecast.as_ref();
-    let about = |ms: Option<f64>| ms.map_or_else(|| "-".into(), |ms| format!("~{}", span(ms)));
-    let risk = match forecast {
-        None if step.offline => "none (stopped)".into(),
-        None => "-".into(),
-        Some(one) if one.ending == "post-copy" => "post-copy: temporarily needs both nodes".into(),
-        Some(one) if one.ending == "time-up" => "dirty rate exceeds link bandwidth".into(),
-        Some(one) if one.throttle_percent > 0 => format!("throttled by {} %", one.throttle_percent),
-        Some(_) => "none".into(),
-    };
-    vec![
-        step.guest.name.clone(),
-        bytes(step.memory_bytes),
-        step.target.name.clone(),
-        about(forecast.map(|one| one.total_ms)),
-        about(forecast.map(|one| one.blackout_ms)),
-        risk,
-        step.reasons.join(", "),
-    ]
-}
-
-/// A time for people.
-fn span(ms: f64) -> String {
-    match ms {
-        ms if ms < 1e3 => format!("{ms:.0} ms"),
-        ms if ms < 6e4 => format!("{:.1} s", ms / 1e3),
-        ms if ms < 36e5 => format!("{:.0} min {:.0} s", (ms / 6e4).floor(), (ms % 6e4) / 1e3),
-        ms => format!("{:.0} h {:.0} min", (ms / 36e5).floor(), (ms % 36e5) / 6e4),
-    }
-}
-
 /// What the loss of a node would mean, in one line.
 pub(crate) fn survival(survival: &Survival) -> String {
     match &survival.summary {
@@ -628,15 +580,4 @@ pub(crate) fn follow_restore(
     record.result()?;
     session.warn(&record.warnings());
     Ok(last)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn times_are_told_in_units_that_fit() {
-        let told = [850.0, 12_300.0, 76_000.0, 3_780_000.0].map(span);
-        assert_eq!(told, ["850 ms", "12.3 s", "1 min 16 s", "1 h 3 min"]);
-    }
 }

@@ -3,8 +3,10 @@
 pub(super) mod daemon;
 pub(super) mod dashboard_args;
 pub(super) mod drain;
+mod drain_plan;
 pub(super) mod drain_volumes;
 pub(super) mod group;
+mod prepare_drain;
 pub(super) mod prepare_shutdown;
 pub(super) mod rename;
 

@@ -96,6 +96,7 @@ impl Receive {
                 false => self.serial.as_ref().map(|end| end.0.clone()),
             },
             overcommit: self.overcommit,
+            retains_memory: false,
             processor: self.foreground.processor(),
         };
         let listen = match Addresses::new(self.listen.clone()) {

@@ -64,7 +64,11 @@ pub(crate) fn damage_fix(volume: &Volume) -> String {
 
 /// One replica in one line.
 pub(crate) fn describe(replica: &Replica) -> String {
-    let role = if replica.primary { " (primary)" } else { "" };
+    let role = match (replica.primary, replica.prepared) {
+        (true, _) => " (primary)",
+        (false, true) => " (for a prepared drain)",
+        (false, false) => "",
+    };
     let detail = match replica.resync_percent {
         Some(percent) => format!(", {percent}%, {} transferred", bytes(replica.resync_bytes)),
         None if replica.state == ReplicaState::Stale => format!(" for {}", age(replica.since)),
@@ -74,8 +78,13 @@ pub(crate) fn describe(replica: &Replica) -> String {
         .message
         .as_ref()
         .map_or_else(String::new, |text| format!(": {text}"));
+    let sharing = match &replica.sharing_error {
+        Some(error) => format!("; it cannot share blocks with related disks: {error}"),
+        None if replica.sharing_pending => "; sharing blocks with related disks".into(),
+        None => String::new(),
+    };
     format!(
-        "node {}, pool {}{role}: {}{detail}{message}",
+        "node {}, pool {}{role}: {}{detail}{message}{sharing}",
         replica.node.name,
         replica.pool.name,
         confirmed(&sign(&replica.state), replica.unconfirmed_since)

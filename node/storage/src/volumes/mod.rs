@@ -38,7 +38,6 @@ pub(crate) use self::replicas::metadata_name;
 pub(crate) use self::saved_blocks::{retire_metadata, volume_of_saved_blocks};
 pub(crate) use self::seeding::ImageCopies;
 pub use self::seeding::SeededFile;
-pub use self::sharing::PendingSharing;
 
 use crate::directory::Directory;
 use crate::{StateReader, Storage, digests};

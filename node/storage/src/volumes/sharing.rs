@@ -6,7 +6,6 @@ use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
-use std::sync::Arc;
 use std::time::Instant;
 
 use godwit_proto::cluster::Pool;
@@ -24,23 +23,7 @@ const UNIT_BYTES: usize = 64 << 10;
 /// The most steps that are skipped after one that found nothing, so that an unrelated disk is only sampled.
 const MAX_SKIPPED_STEPS: u64 = 32;
 
-/// While one is held, measurements say that space may become free.
-#[derive(Debug, Default)]
-pub struct PendingSharing(Arc<()>);
-
-impl PendingSharing {
-    pub(crate) fn is_held(&self) -> bool {
-        Arc::strong_count(&self.0) > 1
-    }
-}
-
 impl Storage {
-    /// Announces a call of [`Self::share_equal_blocks`].
-    #[must_use]
-    pub fn expect_sharing(&self) -> PendingSharing {
-        PendingSharing(self.pending_sharing.0.clone())
-    }
-
     /// Shares what `volume` has in common with `relative` at the same offsets, for as long as `may_continue`, which may block.
     /// Returns the bytes that are now shared.
     ///

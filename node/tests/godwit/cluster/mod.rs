@@ -51,6 +51,7 @@ mod pid_namespace;
 mod pool_space;
 mod pools;
 mod post_copy;
+mod prepared_drain;
 mod private;
 mod processors;
 mod rbd;

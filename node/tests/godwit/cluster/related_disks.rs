@@ -44,7 +44,8 @@ fn clones_share_their_blocks_again_after_a_drain() {
     if !can_mount_pool_files() || !in_own_namespaces() {
         return;
     }
-    let cluster = Cluster::of(2);
+    let mut cluster = Cluster::of(2);
+    cluster.until_current_level();
     let target = &cluster.create_fast_pool(24)[1];
     cluster.create_with("one", super::HEARTBEAT, "--disk v --no-start");
     for name in ["two", "three"] {
@@ -52,6 +53,8 @@ fn clones_share_their_blocks_again_after_a_drain() {
     }
     let empty = used_mib(target);
     cluster.run(0, "node drain a");
+    // The next daemon does what this one has not finished.
+    cluster.restart(1);
     cluster.until("the disks take the space of one", |_| {
         (24..40).contains(&used_mib(target).saturating_sub(empty))
     });

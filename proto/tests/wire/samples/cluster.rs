@@ -38,6 +38,7 @@ mod operation_records;
 mod origins;
 mod parking;
 mod pool_options;
+mod preparation;
 mod rebalancing;
 mod replicas;
 mod restores;
@@ -85,6 +86,7 @@ pub(super) fn records() -> Vec<Sample> {
     samples.push(rolls::with_outage());
     samples.extend(notify::records());
     samples.extend(health::records());
+    samples.extend(preparation::records());
     samples.extend(operation_records::records());
     samples.extend(restores::records());
     samples.extend(retained::records());
@@ -200,6 +202,7 @@ fn node(state: NodeState, scheduling: Scheduling) -> Node {
         findings: Vec::new(),
         conditions: Vec::new(),
         missed_baseline: None,
+        preparation: None,
     }
 }
 

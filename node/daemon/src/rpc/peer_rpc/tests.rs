@@ -227,7 +227,7 @@ fn join_request(secret: [u8; 16]) -> JoinRequest {
 }
 
 /// The requests, and the outcome for each sender, in the order of [`ALL`].
-const TABLE: [(&str, &str); 59] = [
+const TABLE: [(&str, &str); 60] = [
     ("join", "xxxxx-+d"),
     ("raft append", "+vvmm-nv"),
     ("raft vote", "+vvmm-nv"),
@@ -248,6 +248,7 @@ const TABLE: [(&str, &str); 59] = [
     ("cancel", "+++mm-nd"),
     ("forecast", "+++mm-nd"),
     ("await-forecast", "+++mm-nd"),
+    ("await-memory", "+++mm-nd"),
     ("guest-usage", "+++mm-n+"),
     ("node-usage", "+++mm-n+"),
     ("history", "+++mm-n+"),
@@ -394,6 +395,11 @@ fn request(
             target: id(99),
         },
         "await-forecast" => PeerRequest::AwaitForecast { guest },
+        "await-memory" => PeerRequest::AwaitMemory(Box::new(godwit_proto::cluster::MemoryCopy {
+            guest,
+            epoch: Epoch::new(1),
+            id: migration,
+        })),
         "guest-usage" => PeerRequest::GuestUsage { guest },
         "node-usage" => PeerRequest::NodeUsage,
         "history" => PeerRequest::History { guest: None },

@@ -50,8 +50,6 @@ pub(crate) struct Replicas {
     pub(crate) equal: watch::Sender<BTreeMap<VolumeId, u64>>,
     /// The turns at recording digests.
     pub(crate) recordings: Arc<tokio::sync::Semaphore>,
-    /// The turn at sharing blocks.
-    pub(crate) sharing: Arc<tokio::sync::Mutex<()>>,
     /// Whether the servers of the previous daemon are replaced, so that they run the installed binary.
     pub(crate) replaces_servers: bool,
 }

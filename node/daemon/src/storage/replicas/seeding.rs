@@ -10,13 +10,13 @@ use godwit_proto::cluster::{
     ObjectRef, Pool, ReplicaId, ReplicaProblem, Replication, SyncState, Volume, VolumeReplica,
 };
 use godwit_proto::id::NodeId;
-use godwit_storage::{PendingSharing, SeededFile};
+use godwit_storage::SeededFile;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot::{self, error::TryRecvError};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use super::{Replicas, sharing};
+use super::Replicas;
 
 /// How long this node's state may lag behind its desired state.
 const LEARN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -32,8 +32,6 @@ const SPACE_INTERVAL: Duration = Duration::from_millis(200);
 #[derive(Default)]
 pub(super) struct Seeding {
     clones: BTreeMap<ReplicaId, oneshot::Receiver<SeededFile>>,
-    /// The replicas whose first copy is in progress, in pools that share blocks.
-    arriving: BTreeMap<ReplicaId, Option<PendingSharing>>,
 }
 
 impl Seeding {
@@ -41,8 +39,6 @@ impl Seeding {
     pub(super) fn follow(&mut self, replication: &Replication) {
         self.clones
             .retain(|id, _| replication.replica(*id).is_some_and(|one| !one.is_created));
-        self.arriving
-            .retain(|id, _| replication.replica(*id).is_some());
     }
 
     /// As [`godwit_storage::Storage::check_replica`], but a new replica waits for its seed. Lowers `pause` to the time of the next check.
@@ -54,9 +50,6 @@ impl Seeding {
     ) -> Result<ReplicaAction, ReplicaProblem> {
         let storage = &node.storage;
         if replica.sync != SyncState::New {
-            if let Some(_pending) = self.arriving.remove(&replica.id) {
-                sharing::start(node, pool, volume.id);
-            }
             return storage.check_replica(pool, volume, replica);
         }
         let (shares, has_seeds) = node.log.with_state(|state| {
@@ -66,13 +59,8 @@ impl Seeding {
                 shares || !usable_seeds(state, volume, node.me, pool).is_empty(),
             )
         });
-        if shares {
-            // Other copies may wait for space without a time limit.
-            let pending = replica.replaces.map(|_| storage.expect_sharing());
-            self.arriving.insert(replica.id, pending);
-        }
         // A migration has its own guard.
-        if shares && replica.replaces.is_none() {
+        if shares && !is_migrating(node, volume, replica) {
             *pause = SPACE_INTERVAL.min(*pause);
             storage.check_resync_space(pool, volume, replica)?;
         }
@@ -103,11 +91,20 @@ pub(super) fn bytes_to_yield(
     (pool, volume, replica): (&Pool, &Volume, &VolumeReplica),
     pause: &mut Duration,
 ) -> Option<u64> {
-    let is_copying =
-        replica.sync == SyncState::New && replica.is_created && replica.replaces.is_none();
+    let is_copying = replica.sync == SyncState::New
+        && replica.is_created
+        && !is_migrating(node, volume, replica);
     (is_copying && node.log.with_state(State::has_level_5)).then_some(())?;
     *pause = SPACE_INTERVAL.min(*pause);
     node.storage.bytes_to_yield(pool, volume)
+}
+
+/// Whether a migration waits for this replica. That of a prepared drain yields like any other.
+fn is_migrating(node: &Replicas, volume: &Volume, replica: &VolumeReplica) -> bool {
+    replica.replaces.is_some()
+        && !node
+            .log
+            .with_state(|state| state.is_prepared_replica(volume, replica))
 }
 
 /// Where blocks cannot be shared, only an image that the node already has is worth copying.
@@ -136,7 +133,8 @@ fn clone_best(
     runtime.block_on(node.log.learn(LEARN_TIMEOUT, |state| {
         state.revision() >= volume.meta.revision
     }));
-    let is_awaited = replica.replaces.is_some() || matches!(volume.holder, Some(ObjectRef::Job(_)));
+    let is_awaited =
+        is_migrating(node, volume, replica) || matches!(volume.holder, Some(ObjectRef::Job(_)));
     let limit = if is_awaited {
         AWAITED_TIME_LIMIT
     } else {

@@ -1,9 +1,9 @@
-//! Forecasts of migrations: processes that wait for one at the target, and requests to guests at the source.
+//! Forecasts of migrations and copies of memory: processes that wait for one at the target, and requests to guests at the source.
 //!
 //! A waiting process belongs to no guest. It has no epoch and no mandate, no guest is handed to it, and it ends soon by
 //! itself, even without the daemon.
 
-use std::fs;
+use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -14,12 +14,13 @@ use std::time::Duration;
 use godwit_control_plane::agent::Launch;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{Epoch, GuestId, MigrationId};
-use godwit_proto::process::MigrateRequest;
+use godwit_proto::process::{AwaitRequest, MigrateRequest};
 use godwit_storage::LocalCopy;
 
 use super::{Guests, making, net, spec};
 use godwit_guest::guest_process::assignment::Assignment;
 use godwit_guest::guest_process::client::Client;
+use godwit_guest::guest_process::spawn::GuestProcess;
 use godwit_guest::migrate::Described;
 use godwit_system::random;
 
@@ -28,6 +29,8 @@ const WATCH: Duration = Duration::from_secs(3);
 /// How long a process waits for a forecast, and how much longer it may live.
 const PATIENCE: Duration = Duration::from_secs(15);
 const GRACE: Duration = Duration::from_secs(5);
+/// How often a process that receives memory is asked whether that is complete.
+const COPY_POLL: Duration = Duration::from_millis(100);
 /// The most processes that wait at once on a node.
 const MAX_WAITING: usize = 4;
 
@@ -55,8 +58,42 @@ impl Guests {
     /// Too many processes wait already, or this host cannot run the guest.
     pub(crate) fn await_forecast(
         &self,
+        launch: Launch,
+        moves: Vec<MigrationId>,
+    ) -> Result<(String, String), CodedError> {
+        self.await_source(launch, moves, false, |mut process| {
+            // The process ends by itself when no guest arrives.
+            let _ = process.wait(PATIENCE + GRACE);
+        })
+    }
+
+    /// As [`Guests::await_forecast`], for a copy of the guest's memory. `received` gets the ID and the file of a complete one.
+    pub(crate) fn await_memory(
+        &self,
+        launch: Launch,
+        moves: Vec<MigrationId>,
+        received: impl FnOnce(MigrationId, File) + Send + 'static,
+    ) -> Result<(String, String), CodedError> {
+        self.await_source(launch, moves, true, |mut process| {
+            // The process exits if the copy fails.
+            while let Ok(None) = process.wait(COPY_POLL) {
+                let taken = Client::connect(process.socket()).and_then(Client::take_over);
+                if let Ok((copy, Some(id))) = taken {
+                    // This kills it, so nothing writes to the memory while another process uses that.
+                    drop(process);
+                    return received(id, copy.memory);
+                }
+            }
+        })
+    }
+
+    /// `supervise` runs in a thread of its own, for as long as the process is needed.
+    fn await_source(
+        &self,
         mut launch: Launch,
         moves: Vec<MigrationId>,
+        retains_memory: bool,
+        supervise: impl FnOnce(GuestProcess) + Send + 'static,
     ) -> Result<(String, String), CodedError> {
         let failed = |error: std::io::Error| CodedError::from_error(ErrorCode::Other, &error);
         let waiting = &self.waiting;
@@ -67,11 +104,12 @@ impl Guests {
             count: waiting.count.clone(),
         };
         if number >= MAX_WAITING {
-            let text = "too many migration forecasts are in progress on this node";
+            let text =
+                "too many migration forecasts or drain preparations are in progress on this node";
             return Err(CodedError::new(ErrorCode::Busy, text).with_fix("try again in a moment"));
         }
         // No guest has this epoch, so the taps get unique names.
-        launch.epoch = Epoch::new(u64::MAX);
+        launch.epoch = Epoch::new(u64::MAX - u64::from(retains_memory));
         let dir = &place.dir;
         fs::create_dir_all(dir).map_err(failed)?;
         let described = Described {
@@ -88,15 +126,17 @@ impl Guests {
         };
         let spawned = self.program.spawn(dir, &assignment, &[]);
         let spawned = spawned.map_err(|error| error.coded())?;
-        let mut process = spawned.kill_on_drop(true);
+        let process = spawned.kill_on_drop(true);
         let mut client = process.client().map_err(|error| error.coded())?;
         net::plug(&mut client, &spec.nets, &launch, &self.firewall)?;
-        let waits = making::await_guest(&mut client, &spec, self.address(), PATIENCE)?;
+        let request = AwaitRequest {
+            retains_memory,
+            ..making::await_request(&spec, self.address(), PATIENCE)
+        };
+        let waits = client.await_guest(request).map_err(|error| error.coded())?;
         let end = move || {
-            drop(client);
-            // The process ends by itself when no guest arrives.
-            let _ = process.wait(PATIENCE + GRACE);
-            drop((process, place));
+            supervise(process);
+            drop((client, place));
         };
         let spawned = thread::Builder::new().name("forecast".into()).spawn(end);
         spawned.map_err(failed)?;
@@ -112,10 +152,14 @@ impl Guests {
         guest: GuestId,
         request: MigrateRequest,
     ) -> Result<String, CodedError> {
-        let socket = self.process_of(guest)?.join("guest.sock");
-        let mut client = Client::connect(&socket).map_err(|error| error.coded())?;
-        let forecast = client.forecast(request, WATCH);
+        let forecast = self.client_of(guest)?.forecast(request, WATCH);
         Ok(forecast.map_err(|error| error.coded())?.forecast)
+    }
+
+    /// Connects to the newest process of a guest.
+    pub(crate) fn client_of(&self, guest: GuestId) -> Result<Client, CodedError> {
+        let socket = self.process_of(guest)?.join("guest.sock");
+        Client::connect(&socket).map_err(|error| error.coded())
     }
 }
 

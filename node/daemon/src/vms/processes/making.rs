@@ -128,7 +128,8 @@ impl GuestSupervisor {
                 client.standby(request).map_err(refused)?;
             }
             Some((incoming, address)) => {
-                let (_, token) = await_guest(&mut client, &spec, address, PATIENCE)?;
+                let request = await_request(&spec, address, PATIENCE);
+                let (_, token) = client.await_guest(request).map_err(refused)?;
                 let (migration, token) = (incoming.migration, Some(token));
                 self.shared.update(|known| {
                     known.found.doing = Doing::Receiving { migration, token };
@@ -178,20 +179,8 @@ impl GuestSupervisor {
     }
 }
 
-/// Makes a process wait at `address` for its guest, which has this `spec`. Returns the exact address and the token
-/// for the source.
-pub(super) fn await_guest(
-    client: &mut Client,
-    spec: &GuestSpec,
-    address: IpAddr,
-    patience: Duration,
-) -> Result<(String, String), CodedError> {
-    client
-        .await_guest(await_request(spec, address, patience))
-        .map_err(|error| error.coded())
-}
-
-fn await_request(spec: &GuestSpec, address: IpAddr, patience: Duration) -> AwaitRequest {
+/// The request that makes a process wait at `address` for its guest, which has this `spec`.
+pub(super) fn await_request(spec: &GuestSpec, address: IpAddr, patience: Duration) -> AwaitRequest {
     AwaitRequest {
         listen: std::net::SocketAddr::from((address, 0)).to_string(),
         patience_ms: u64::try_from(patience.as_millis()).unwrap_or(u64::MAX),
@@ -201,5 +190,6 @@ fn await_request(spec: &GuestSpec, address: IpAddr, patience: Duration) -> Await
             ..Overrides::default()
         },
         overcommit: true,
+        retains_memory: false,
     }
 }

@@ -77,7 +77,7 @@ const LOOK_AT_LOGS: Duration = Duration::from_secs(1);
 pub(crate) struct Guests {
     pub(crate) program: GuestProgram,
     node: NodeId,
-    data: DataDir,
+    pub(super) data: DataDir,
     dir: PathBuf,
     /// The address at which arriving guests are received.
     address: Mutex<IpAddr>,

@@ -1,10 +1,14 @@
 //! The requests that change a running VM.
 
 use std::fs::File;
+use std::time::Duration;
 
-use godwit_proto::process::{Control, HardwareStatus, Request, Response, StandbyRequest};
+use godwit_proto::id::MigrationId;
+use godwit_proto::process::{
+    Control, HardwareStatus, MigrateRequest, Request, Response, StandbyRequest,
+};
 
-use super::{Client, ClientError, wrong_answer};
+use super::{ANSWER_TIME, Client, ClientError, expect_ok, wrong_answer};
 
 impl Client {
     /// Sends a request whose response is `Ok`.
@@ -24,6 +28,20 @@ impl Client {
             Response::Ok | Response::Awaiting { .. } => Ok(()),
             _ => Err(wrong_answer("standby")),
         }
+    }
+
+    /// Sends [`Request::CopyMemory`], and waits for as long as the request's timeout allows the copy to take.
+    ///
+    /// # Errors
+    /// As [`Client::request`].
+    pub fn copy_memory(
+        &mut self,
+        id: MigrationId,
+        request: MigrateRequest,
+    ) -> Result<(), ClientError> {
+        let limit = ANSWER_TIME + Duration::from_millis(request.terms.timeout_ms.unwrap_or(0));
+        let request = Request::CopyMemory(Box::new((id, request)));
+        expect_ok("copy-memory", &self.request_within(&request, None, limit)?)
     }
 
     /// Sends a [`Control::Plug`] with its files.

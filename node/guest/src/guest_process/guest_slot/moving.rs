@@ -123,6 +123,7 @@ impl GuestSlot {
                 "run `godwit vmm-ctl --socket SOCKET resume`, then migrate it with the same token",
             ));
         }
+        self.cancel_memory_copy(None);
         // The memory that the target has kept of the guest is valid until pages have been sent.
         let arrived = locked(&self.arrived).clone();
         let dialers = &self.forecast_identities;
@@ -354,6 +355,9 @@ impl GuestSlot {
     /// # Errors
     /// The guest is not moving within the host and has not left, or the VMM's error.
     pub fn inherited(&self) -> Result<(InheritedResources, Option<MigrationId>), CodedError> {
+        if let Some((copy, id)) = self.take_copy() {
+            return Ok((copy, Some(id)));
+        }
         let left_by = match &*self.migration() {
             Migration::UnderWay { local: true, .. } => None,
             Migration::GivenAway {

@@ -178,6 +178,7 @@ impl GuestSlot {
             nets: request.overrides.nets.clone(),
             serial: request.overrides.serial.clone(),
             overcommit: request.overcommit,
+            retains_memory: request.retains_memory,
             processor: self.processor(),
         };
         let machine = self.clone();

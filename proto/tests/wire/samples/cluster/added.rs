@@ -320,6 +320,7 @@ pub(super) fn volume() -> Volume {
         inherited_id: None,
         restored_from: None,
         backup: None,
+        sharing: Vec::new(),
     }
 }
 

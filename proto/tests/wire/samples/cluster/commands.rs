@@ -91,6 +91,7 @@ fn node_commands() -> impl Iterator<Item = (&'static str, NodeCommand)> {
         NodeCommand::Drain { .. } => "node-command-drain",
         NodeCommand::Remove { .. } => "node-command-remove",
         NodeCommand::OwnCordon { .. } => "node-command-own-cordon",
+        NodeCommand::PrepareDrain { .. } => "node-command-prepare-drain",
     };
     commands.into_iter().map(move |c| (name(&c), c))
 }

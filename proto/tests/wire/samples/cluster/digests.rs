@@ -35,6 +35,10 @@ fn replica_commands() -> impl Iterator<Item = Sample> {
             "replica-command-yield",
             ReplicaChange::Yield(replica, 1 << 30),
         ),
+        (
+            "replica-command-shared",
+            ReplicaChange::Shared(replica, Some("reason".into())),
+        ),
         ("replica-command-admit-with-damage", report(admit)),
         (
             "replica-command-writer-mismatch",

@@ -24,6 +24,7 @@ pub(super) fn names(request: &PeerRequest) -> &'static [&'static str] {
         PeerRequest::Cancel { .. } => &["cancel"],
         PeerRequest::Forecast { .. } => &["forecast"],
         PeerRequest::AwaitForecast { .. } => &["await-forecast"],
+        PeerRequest::AwaitMemory(_) => &["await-memory"],
         PeerRequest::GuestUsage { .. } => &["guest-usage"],
         PeerRequest::NodeUsage => &["node-usage"],
         PeerRequest::History { .. } => &["history"],
