@@ -82,11 +82,13 @@ async function moveAndDrain(page) {
   check('a migration starts, completes and has a report', true);
   const { node } = await ask('GET', '/v1/guests/web-1');
   await go(page, `#/nodes/${node.name}/drain`);
+  await page.locator('button', { hasText: /^Prepare$/ }).click();
+  await page.locator('h2', { hasText: /^(\d+) of \1 VMs? prepared$/ }).waitFor();
   await page.locator('button.primary:not([disabled])').click();
   await heading(page, `${node.name} is drained`);
   await page.locator('button', { hasText: 'Migrate VMs back' }).click();
   await until('the VMs are back', async () => (await ask('GET', '/v1/guests/web-1')).node?.id === node.id);
-  check('a node is drained from its plan, and its VMs migrate back', true);
+  check('a node is prepared and drained from its plan, and its VMs migrate back', true);
 }
 
 async function makeVolumeAndRule(page) {

@@ -35,6 +35,7 @@ pub(crate) const FILES: &[(&str, &str, &[u8])] = files! {
         "console.js"
         "declared.js"
         "dom.js"
+        "drain-preparation.js"
         "event-log.js" "export.js" "form.js"
         "format.js"
         "go-to.js"

@@ -3,6 +3,7 @@
 import { may } from '../access.js';
 import * as api from '../api.js';
 import { h } from '../dom.js';
+import { drainPreparation } from '../drain-preparation.js';
 import { bytes, count, percent, span } from '../format.js';
 import { aboard, berths } from '../memory-strip.js';
 import { cancelPath, drainProgress, recordOf } from '../operation.js';
@@ -11,7 +12,8 @@ import { act, bar, button, failed, icon, link, sentence, to } from '../ui.js';
 import { since } from './overview.js';
 
 /** What may go less well than the rest, in a word and a sentence. */
-function risk(forecast) {
+function risk({ forecast, switchover }) {
+  if (switchover) return ['', 'Switchover', 'The standby takes over. That pauses the VM for longer than a migration.'];
   if (!forecast) return ['', 'Unknown', ''];
   if (forecast.ending === 'post-copy') return ['warn', 'Post-copy', 'The VM is lost if either node fails before all of its memory has been transferred.'];
   if (forecast.ending === 'time-up') return ['bad', 'Would time out', 'The dirty rate exceeds the link bandwidth.'];
@@ -47,6 +49,7 @@ export default function drain([name]) {
   const view = { plan: null, failure: null, kept: null, receipts: new Map(), at: 0 };
   const node = () => [...db.nodes.values()].find((one) => one.name === name || one.id === name);
   const path = `/v1/nodes/${encodeURIComponent(name)}`;
+  const preparation = drainPreparation(path);
 
   let asking = false;
   async function ask() {
@@ -124,19 +127,20 @@ export default function drain([name]) {
         h('tbody', {}, rows.map((row) => {
           const { move, forecast } = row;
           const guest = db.guests.get(row.guest.id);
-          const [tone, word, text] = risk(forecast);
+          const [tone, word, text] = risk(row);
           const target = move && move.phase !== 'aborted' ? move.target : row.target;
           if (move?.has_receipt) receipt(move);
           const measured = move && view.receipts.get(move.id)?.blackout?.total_ms;
           const took = move?.ended && move.phase === 'completed' ? Date.parse(move.ended) - Date.parse(move.created) : null;
           const status = !move ? null : move.phase === 'completed' ? icon('ok') : move.phase === 'aborted' ? icon('bad') : icon('move');
+          const isDone = move ? move.phase === 'completed' : row.switchover && guest?.node?.id === row.target.id;
           return h('tr', { key: row.guest.id, role: 'row', class: move ? move.phase : '' },
             h('th', { scope: 'row', role: 'rowheader' }, status, h('a', { href: move && !move.ended ? to.move(move) : to.guest(row.guest) }, row.guest.name), move && !move.ended ? h('span', { class: 'going' }, ' migrating') : null),
             h('td', { class: 'n', role: 'cell' }, bytes(guest?.memory_bytes)),
             h('td', { role: 'cell', 'data-t': 'to ' }, link('node', target), row.reasons[0] && row.reasons[0] !== usual && !move ? h('small', {}, row.reasons[0]) : null),
             h('td', { role: 'cell', 'data-t': 'duration ', class: `n ${took === null ? 'guess' : ''}` }, took !== null ? span(took) : forecast ? `about ${span(forecast.total_ms)}` : '–'),
             h('td', { role: 'cell', 'data-t': 'downtime ', class: `n ${measured ? '' : 'guess'}` }, measured ? span(measured) : forecast ? `about ${span(forecast.blackout_ms)}` : '–'),
-            h('td', { role: 'cell', 'data-t': move?.phase === 'completed' ? null : 'risk: ' }, move?.phase === 'completed' ? 'Done' : h('span', { class: tone, title: text }, word)));
+            h('td', { role: 'cell', 'data-t': isDone ? null : 'risk: ' }, isDone ? 'Done' : h('span', { class: tone, title: text }, word)));
         }))));
   }
 
@@ -160,7 +164,7 @@ export default function drain([name]) {
       const hasMigrated = (step) => moves.some((move) => move.guest.id === step.guest.id && move.phase === 'completed');
       const stopped = plan.steps.filter((step) => step.offline && !hasMigrated(step)).length;
       const here = stopped + [...db.guests.values()].filter((guest) => guest.node?.id === one.id).length;
-      const done = new Set(moves.filter((move) => move.phase === 'completed').map((move) => move.guest.id)).size;
+      const done = operation?.guests_moved ?? new Set(moves.filter((move) => move.phase === 'completed').map((move) => move.guest.id)).size;
       const progress = running && drainProgress(operation);
       const blockers = running ? operation.blockers : operation ? [] : plan.blocked;
       const rest = running ? remaining(plan.steps, moves, db.settings.migrations_per_node) : 0;
@@ -182,12 +186,14 @@ export default function drain([name]) {
           ] : [
             cordoned ? button('Uncordon', () => act('POST', `${path}/uncordon`, null, `Uncordoned ${one.name}`), { title: 'VMs that have already migrated stay on their new nodes' }) : null,
             isDrained && cordoned ? button('Migrate VMs back', () => act('POST', `${path}/restore`, {}, `Migrating VMs back to ${one.name}`), { class: 'primary' }) : null,
+            ...!isDrained && here ? preparation.buttons(one) : [],
             !isDrained && here ? button(`Drain ${one.name}`, apply, { class: 'primary', disabled: !view.plan }) : null,
           ])),
         view.failure ? failed(view.failure) : null,
         running ? bar(progress.share, progress.text, 'big') : null,
         isDrained ? null : survival(plan, one),
         held(blockers),
+        operation ? null : preparation.section(one),
         (running ? (operation.volume_blockers ?? []).map((one) => one.failure.message) : plan.warnings ?? []).map((text) => h('p', { class: 'warn' }, text)),
         h('div', { class: 'columns even' }, steps(plan, one, moves), plan.steps.length && !isDrained ? afterwards(one, plan) : null));
     },
