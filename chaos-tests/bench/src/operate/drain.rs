@@ -13,7 +13,7 @@ const WRITTEN: u64 = 64 << 20;
 /// Bytes a second: 1 Gb/s.
 const LINK: f64 = 125e6;
 /// The buffer of the link: 10 ms, as a switch with a shallow one.
-const SHAPE: &str = "rate 1gbit burst 64kb latency 10ms";
+pub(super) const SHAPE: &str = "rate 1gbit burst 64kb latency 10ms";
 
 pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     let cluster = Cluster::on(bench, "auto")?;
@@ -85,6 +85,6 @@ fn fill(cluster: &Cluster) -> Result<(), BenchError> {
     })
 }
 
-fn items(list: &Value) -> &[Value] {
+pub(super) fn items(list: &Value) -> &[Value] {
     list["items"].as_array().map_or(&[], Vec::as_slice)
 }
