@@ -20,6 +20,7 @@ use std::time::Duration;
 
 use godwit_proto::cluster::{
     DesiredGuest, GuestControl, ObservedState, Role, Standby, StandbyChange, StandbyCommand,
+    Switchover,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{Epoch, GuestId};
@@ -218,7 +219,7 @@ impl Look<'_> {
                 StandbyPhase::Protected if !standby.is_armed => {
                     self.change_standby(desired, standby, StandbyChange::Arm);
                 }
-                StandbyPhase::Protected if standby.switches_over => {
+                StandbyPhase::Protected if standby.switchover == Switchover::Requested => {
                     self.request(desired, StandbyRequest::SwitchOver);
                 }
                 phase @ StandbyPhase::Ended(error) if self.may_drop(desired, standby, phase) => {

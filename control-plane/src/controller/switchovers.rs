@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use godwit_proto::cluster::{
     DrainPlan, GuestControl, Operation, OperationKind, RunIntent, StandbyChange, StandbyCommand,
+    Switchover,
 };
 use godwit_proto::id::{GuestId, OperationId};
 
@@ -14,7 +15,7 @@ use crate::commands;
 use crate::plan::switchover_target;
 use crate::state::VmAction;
 
-/// A VM that is still on its node after this time migrates instead. The process of a released version never switches over.
+/// A VM that is still on its node after this time migrates instead.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// When each switchover of each drain times out. A VM has only one attempt, whichever standby it has later.
@@ -57,7 +58,7 @@ impl Controller {
             }
             self.tell_at = Some(self.tell_at.map_or(deadline, |at| at.min(deadline)));
             switching.insert(guest.id);
-            if !standby.switches_over {
+            if standby.switchover == Switchover::Available {
                 let command = StandbyCommand {
                     epoch: standby.epoch,
                     node: target,

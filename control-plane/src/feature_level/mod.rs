@@ -139,7 +139,9 @@ pub fn requirement(state: &State, command: &Command) -> Option<Requirement> {
             if let GuestControl::Standby(command) = &**control =>
         {
             match command.change {
-                StandbyChange::SwitchOver => (FeatureLevel::HEALTH, "a switchover in a drain"),
+                StandbyChange::SwitchOver | StandbyChange::ArmOutdated => {
+                    (FeatureLevel::HEALTH, "a switchover in a drain")
+                }
                 _ => (FeatureLevel::OPERATIONS, "a standby"),
             }
         }

@@ -1,6 +1,6 @@
 //! Chooses the nodes of standbys.
 
-use godwit_proto::cluster::{Guest, Owner, Scheduling, Standby, SyncState, limits};
+use godwit_proto::cluster::{Guest, Owner, Scheduling, Standby, Switchover, SyncState, limits};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::NodeId;
 
@@ -49,7 +49,7 @@ pub(crate) fn reserve_standby(inventory: &mut Inventory, guest: &Guest, node: No
             is_armed: false,
             timeout_ms: 0,
             since: guest.observed.at,
-            switches_over: false,
+            switchover: Switchover::Unavailable,
         }));
     }
     inventory.remove_guest(guest);
@@ -60,9 +60,11 @@ pub(crate) fn reserve_standby(inventory: &mut Inventory, guest: &Guest, node: No
 /// The node to which a drain moves a VM by a switchover instead of a migration (SBY-17).
 #[must_use]
 pub fn switchover_target(state: &State, guest: &Guest) -> Option<NodeId> {
-    let standby = guest.standby().filter(|standby| standby.is_armed)?;
+    let standby = guest
+        .standby()
+        .filter(|standby| standby.switchover != Switchover::Unavailable)?;
     let is_open = state.node(standby.node)?.scheduling == Scheduling::Enabled;
-    (is_open && state.has_level_5()).then_some(standby.node)
+    is_open.then_some(standby.node)
 }
 
 /// The VMs whose standby is on `node`, and whether another node could take each now.

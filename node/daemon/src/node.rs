@@ -274,6 +274,7 @@ impl Node {
             log.clone(),
             vm_handlers.guests.clone(),
             peers.clone(),
+            membership.clone(),
         );
         let peer_rpc = Arc::new(PeerRpc {
             prepared_memory,

@@ -192,5 +192,5 @@ pub use settings::{
     ReplicationSettings, Settings, Strategy,
 };
 pub use snapshot::{Change, DoneRequest, FormerNode, Reign, StateHeader};
-pub use standby::{Standby, StandbyChange, StandbyCommand, StandbyLoss, StandbyState};
+pub use standby::{Standby, StandbyChange, StandbyCommand, StandbyLoss, StandbyState, Switchover};
 pub use target_damage::{TargetDamage, TargetFindings};

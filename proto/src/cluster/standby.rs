@@ -41,9 +41,21 @@ pub struct Standby {
     pub timeout_ms: u32,
     /// When it was assigned or armed.
     pub since: Timestamp,
-    /// Whether a drain has asked the primary for a switchover.
+    /// Whether a drain can move the VM to it, or is doing so.
     #[rkyv(with = Required<{ field::name("standby.switch") }, 5>)]
-    pub switches_over: bool,
+    pub switchover: Switchover,
+}
+
+/// Whether a drain uses a standby (SBY-17).
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Switchover {
+    /// It is not armed, or the primary's process may be of a version that cannot switch over.
+    #[default]
+    Unavailable,
+    /// A drain would request it.
+    Available,
+    /// A drain has requested it.
+    Requested,
 }
 
 impl Standby {
@@ -113,4 +125,6 @@ pub enum StandbyChange {
     ConfirmLoss,
     /// From the leader: the primary's node is being drained, so the standby should take over. Requires feature level 5.
     SwitchOver,
+    /// As [`Self::Arm`], from a primary whose process is of another version than its daemon. Requires feature level 5.
+    ArmOutdated,
 }

@@ -27,7 +27,7 @@ fn with_standby(mut vm: DesiredGuest, is_armed: bool) -> DesiredState {
         is_armed,
         timeout_ms: 200,
         since: Timestamp::from_millis(0),
-        switches_over: false,
+        switchover: Default::default(),
     }));
     state(5, vec![vm])
 }

@@ -1,6 +1,6 @@
 //! Where and when the leader assigns standbys.
 
-use godwit_proto::cluster::{EventKind, Standby, StandbyChange as Change};
+use godwit_proto::cluster::{EventKind, Standby, StandbyChange as Change, Switchover};
 
 use super::*;
 use crate::state::tests::replicated::{Cluster, VM, node};
@@ -173,7 +173,8 @@ fn a_drain_switches_over_to_an_armed_standby_or_else_migrates() {
         let mut world = World::of(Cluster::armed().workload);
         world.apply(commands::drain(node(1), OPERATION, false));
         world.pass(5, &[]);
-        assert!(world.standby().unwrap().switches_over && world.migrating().is_empty());
+        assert_eq!(world.standby().unwrap().switchover, Switchover::Requested);
+        assert_eq!(world.migrating(), []);
         world
     };
     let mut world = drained();
@@ -181,6 +182,14 @@ fn a_drain_switches_over_to_an_armed_standby_or_else_migrates() {
     let state = world.state();
     assert!(state.operation(OPERATION).unwrap().state.is_finished());
     assert_eq!(state.last_start(VM).unwrap().kind, EventKind::Started);
+
+    let mut world = diskless(Cluster::new(3));
+    let (standby, _) = world.next_standby();
+    world.report_standby(standby.node, Change::Ready("token".into()));
+    world.report_standby(node(1), Change::ArmOutdated);
+    world.apply(commands::drain(node(1), OPERATION, false));
+    world.pass(1, &[]);
+    assert_eq!(world.migrating().len(), 1, "an outdated process migrates");
 
     let mut world = drained();
     world.pass(7, &[]);

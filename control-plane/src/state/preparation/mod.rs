@@ -93,6 +93,8 @@ impl State {
                 current
                     .filter(|one| one.expires == at)
                     .ok_or_else(outdated)?;
+                let message = format!("the prepared drain of {} has expired", self.name_of(id));
+                self.updated(context, ObjectRef::Node(id), message);
                 self.end_preparation(context, id, PreparationEnd::Expired);
                 return Ok(ObjectRef::Node(id));
             }

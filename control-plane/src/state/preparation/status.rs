@@ -77,19 +77,21 @@ impl State {
             Some(_) => (Stage::Blocked, reason),
             None => (stage, None),
         };
+        let down = self
+            .down(self.home_of(guest).into_iter().chain(target))
+            .pop();
         let (stage, reason) = match target {
-            _ if standby.is_some() => (Stage::Standby, None),
+            _ if standby.is_some() => blocked_or(Stage::Standby, down),
             None => {
-                let unplanned =
-                    "it had no target, or was not on the node, when the copies were planned";
+                let unplanned = "it was blocked, elsewhere or left out by a roll when the copies were planned; see the drain's plan";
                 (Stage::Skipped, failure.or_else(|| Some(unplanned.into())))
             }
             Some(target) if !self.has_disks_on(guest, target) => {
                 blocked_or(Stage::DisksPending, self.disk_failure(guest, target))
             }
-            Some(_) if !has_memory(guest) => (Stage::Prepared, None),
-            Some(target) if memory.is_some_and(|memory| !memory.is_outdated) => {
-                blocked_or(Stage::Prepared, self.down([target]).pop())
+            Some(_) if !has_memory(guest) => blocked_or(Stage::Prepared, down),
+            Some(_) if memory.is_some_and(|memory| !memory.is_outdated) => {
+                blocked_or(Stage::Prepared, down)
             }
             // The migration has taken over.
             Some(_) if self.migration_of(guest).is_some() => (Stage::MemoryPending, None),
@@ -135,7 +137,9 @@ impl State {
         let cause = match guest.ownership.owner {
             Owner::Moving(_) => "it is migrating",
             _ if self.follows(guest.id).is_some() => "it is still receiving its memory",
-            _ if guest.standby().is_some() => "it is waiting for its standby",
+            _ if guest.standby().is_some_and(|standby| !standby.is_armed) => {
+                "it is waiting for its standby"
+            }
             _ if !is_active(&guest.observed.state) => "it is not running yet",
             _ => return down,
         };

@@ -138,7 +138,10 @@ impl State {
         }
         let before = volume.mirrored().into_iter().flat_map(|it| &it.replicas);
         let mut prepared = before.filter(|one| self.is_prepared_replica(&volume, one));
-        let loses_copy = prepared.any(|one| replication.replica(one.id).is_none());
+        let loses_copy = prepared.any(|one| {
+            replication.replica(one.id).is_none()
+                || matches!(command.change, ReplicaChange::Yield(id, _) if id == one.id)
+        });
         self.put_replication(context, volume.id, replication);
         // Otherwise the preparation would add it again.
         if let (true, Some(guest), Some(text)) = (loses_copy, volume.attached, &event)
@@ -244,17 +247,20 @@ impl Edit<'_> {
             }
             &ReplicaChange::Yield(id, bytes) => {
                 let replica = self.replica(id)?.clone();
-                let is_optional = replica.replaces.is_none()
-                    || self.state.is_prepared_replica(self.volume, &replica);
-                self.require_current(replica.sync == SyncState::New && is_optional)?;
+                let is_new = replica.sync == SyncState::New;
+                let is_prepared = self.state.is_prepared_replica(self.volume, &replica);
+                self.require_current(is_prepared || is_new && replica.replaces.is_none())?;
                 self.note(
                     id,
                     "has given up its space, because the pool is nearly full",
                 );
-                // Doubling bounds the attempts, and all that they write.
-                self.replication.copy_bytes =
-                    bytes.saturating_mul(2).max(self.replication.copy_bytes);
-                remove(&mut self.replication, id, false);
+                // One with data retires when its preparation gives it up, and leaves through the gate (REP-09).
+                if is_new {
+                    // Doubling bounds the attempts, and all that they write.
+                    self.replication.copy_bytes =
+                        bytes.saturating_mul(2).max(self.replication.copy_bytes);
+                    remove(&mut self.replication, id, false);
+                }
             }
             ReplicaChange::Add(node) => {
                 self.add(*node)?;

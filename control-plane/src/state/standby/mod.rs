@@ -7,7 +7,7 @@ mod conditions;
 
 use godwit_proto::cluster::{
     CordonCause, EventKind, Guest, Node, ObjectRef, ObservedState, Owner, RunIntent, Standby,
-    StandbyChange, StandbyCommand, StandbyLoss,
+    StandbyChange, StandbyCommand, StandbyLoss, Switchover,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{GuestId, NodeId, Timestamp};
@@ -72,7 +72,7 @@ impl State {
                 guest.controls.standby.current = Some(Box::new(standby));
                 self.put_guest(context, guest);
             }
-            (StandbyChange::Arm, Some(mut standby))
+            (StandbyChange::Arm | StandbyChange::ArmOutdated, Some(mut standby))
                 if node == standby.primary && standby.token.is_some() && !standby.is_armed =>
             {
                 let message = format!(
@@ -81,14 +81,18 @@ impl State {
                     self.name_of(standby.node)
                 );
                 (standby.is_armed, standby.since) = (true, context.now);
+                if self.has_level_5() && command.change == StandbyChange::Arm {
+                    standby.switchover = Switchover::Available;
+                }
                 guest.controls.standby.current = Some(Box::new(standby));
                 self.put_guest(context, guest);
                 self.updated(context, object, message);
             }
             (StandbyChange::SwitchOver, Some(mut standby))
-                if standby.is_armed && self.drain_of(standby.primary).is_some() =>
+                if standby.switchover != Switchover::Unavailable
+                    && self.drain_of(standby.primary).is_some() =>
             {
-                standby.switches_over = true;
+                standby.switchover = Switchover::Requested;
                 guest.controls.standby.current = Some(Box::new(standby));
                 self.put_guest(context, guest);
             }
@@ -204,7 +208,7 @@ impl State {
             is_armed: false,
             timeout_ms: FIRST_TIMEOUT_MS << doublings,
             since: context.now,
-            switches_over: false,
+            switchover: Switchover::Unavailable,
         }));
         (guest.ownership.highest, guest.ownership.revives) = (command.epoch, None);
         let message = format!(
@@ -228,7 +232,8 @@ impl State {
         let name = &guest.meta.name;
         let (to, from) = (self.name_of(standby.node), self.name_of(standby.primary));
         let cordon = self.node(standby.primary).and_then(Node::cordon_cause);
-        let is_planned = standby.switches_over && self.holds_lease(standby.primary);
+        let is_planned =
+            standby.switchover == Switchover::Requested && self.holds_lease(standby.primary);
         let message = if is_planned {
             format!(
                 "VM {name} is switching over to its standby on {to}, because {from} is being drained"

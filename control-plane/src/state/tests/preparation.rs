@@ -166,6 +166,9 @@ fn a_vm_counts_as_prepared_only_while_its_target_has_the_copies() {
     cluster.lapse(3).unwrap();
     assert_eq!(cluster.stage(), Stage::Blocked);
     cluster.grant(3).unwrap();
+    let mut without_source = cluster.clone();
+    without_source.lapse(1).unwrap();
+    assert_eq!(without_source.reason(), "node n1 is down");
     assert_eq!(cluster.stage(), Stage::Prepared);
     cluster.tell(Change::MemoryLost(node(3), copy)).unwrap();
     assert!(cluster.reason().contains("released its memory"));
@@ -199,7 +202,11 @@ fn a_repeated_request_refreshes_the_memory_and_keeps_the_disks() {
 #[test]
 fn the_copies_are_released_when_they_are_in_the_way_or_canceled() {
     type Event = fn(&mut Cluster) -> Result<(), Refusal>;
-    let events: [(Event, &str); 5] = [
+    let events: [(Event, &str); 6] = [
+        (
+            |cluster| cluster.change(1, ReplicaChange::Yield(cluster.id(1, 3), 1)),
+            "the pool is nearly full",
+        ),
         (
             |cluster| cluster.drain(3, true),
             "its target n3 was drained",
@@ -227,12 +234,16 @@ fn the_copies_are_released_when_they_are_in_the_way_or_canceled() {
         }
     }
 
-    let mut cluster = Cluster::preparing();
+    let mut cluster = Cluster::prepared();
     cluster
         .change(1, ReplicaChange::Yield(cluster.id(1, 3), 1))
         .unwrap();
-    assert!(cluster.reason().contains("the pool is nearly full"));
-    assert_eq!([cluster.layout(1), cluster.layout(2)], ["1*", "1*"]);
+    assert_eq!(
+        cluster.layout(1),
+        "1* 3",
+        "the primary is not confirmed yet"
+    );
+    assert_eq!([cluster.settled_layout(1), cluster.layout(2)], ["1*", "1*"]);
 
     let mut cluster = Cluster::prepared();
     let cancel = cluster.state().cancellation(cluster.preparation_record());

@@ -13,7 +13,7 @@ use godwit_control_plane::state::State;
 use godwit_control_plane::volumes::is_independent_of_files;
 use godwit_proto::cluster::{
     Command, GuestCommand, GuestControl, GuestFact, GuestNote, LeaseAnswer, MigrationCommand, Role,
-    Standby, Window, released_text,
+    Standby, StandbyChange, Window, released_text,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{GuestId, MigrationId, NodeId, Revision};
@@ -391,10 +391,6 @@ impl AgentLoop {
                         .take()
                         .map(|token| self.tokens.resolve(session, token));
                 }
-                // A released version would close its connection at each attempt. The drain migrates the VM instead.
-                if *request == StandbyRequest::SwitchOver && guests.outdated().contains(&guest) {
-                    return Ok(());
-                }
                 if *request == StandbyRequest::TakeOver {
                     // The other task may not have passed on the latest renewal yet.
                     self.prove();
@@ -433,6 +429,14 @@ impl AgentLoop {
 
     /// A VM's clients may be waiting for this command, and the node that has failed may be the leader.
     async fn propose_standby(self: Arc<Self>, log: Arc<ClusterLog>, mut command: Command) {
+        if let Command::Guest(GuestCommand::Control { guest, control, .. }) = &mut command
+            && let GuestControl::Standby(standby) = &mut **control
+            && standby.change == StandbyChange::Arm
+            && log.with_state(State::has_level_5)
+            && block_in_place(|| self.guests.outdated().contains(guest))
+        {
+            standby.change = StandbyChange::ArmOutdated;
+        }
         let proposal = async {
             self.tokens.withhold(&log, &mut command).await?;
             log.propose_urgently(command).await?;

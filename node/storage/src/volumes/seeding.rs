@@ -164,7 +164,7 @@ impl Storage {
         Ok(Some(SeededFile(to)))
     }
 
-    /// The bytes that the first copy of a replica has taken, if it must give them up because only the pool's reserve is left (POOL-09).
+    /// The bytes that an optional replica has taken, if it must give them up because only the pool's reserve is left (POOL-09).
     #[must_use]
     pub fn bytes_to_yield(&self, pool: &Pool, volume: &Volume) -> Option<u64> {
         let directory = self

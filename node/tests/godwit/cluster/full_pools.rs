@@ -223,3 +223,24 @@ fn a_pool_without_inodes_counts_as_full_and_a_rollback_leaves_its_vm_running() {
     });
     cluster.run(0, "vm rollback g s --yes");
 }
+
+#[test]
+fn a_full_pool_releases_the_complete_copy_of_a_prepared_drain() {
+    if !in_own_namespaces() {
+        return;
+    }
+    let cluster = Cluster::of(2);
+    cluster.until_current_level();
+    let pool = SmallPool::mount(&cluster, 1, 32);
+    let image = cluster.lab.dir().join("data.raw");
+    fs::write(&image, incompressible(12)).unwrap();
+    let from = image.display();
+    cluster.run(0, &format!("volume create data --node a --from {from}"));
+    cluster.create_with("g", "heartbeat=200", "--disk data");
+    cluster.run(0, "node drain a --prepare");
+
+    fill(&pool.0.join("filler"));
+    cluster.until("the copy is deleted", |_| pool.files() == 2);
+    let status = cluster.run(0, "node drain a --prepare --plan");
+    assert_contains_all(&status.to_string(), &["skipped", "the pool is nearly full"]);
+}

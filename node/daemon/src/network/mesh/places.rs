@@ -162,7 +162,7 @@ mod tests {
             is_armed: false,
             timeout_ms: 200,
             since: now,
-            switches_over: false,
+            switchover: Default::default(),
         }));
         assert_eq!(whereabouts(&vm), (vec![primary], Some(node)));
         for (node, home) in [(primary, Some(primary)), (node, None)] {

@@ -85,7 +85,7 @@ impl Seeding {
     }
 }
 
-/// The space that a new replica must give back to the VMs of its pool (POOL-09). A migration has its own guard.
+/// The space that a new or prepared replica must give back to the VMs of its pool (POOL-09). A migration has its own guard.
 pub(super) fn bytes_to_yield(
     node: &Replicas,
     (pool, volume, replica): (&Pool, &Volume, &VolumeReplica),
@@ -94,8 +94,13 @@ pub(super) fn bytes_to_yield(
     let is_copying = replica.sync == SyncState::New
         && replica.is_created
         && !is_migrating(node, volume, replica);
-    (is_copying && node.log.with_state(State::has_level_5)).then_some(())?;
-    *pause = SPACE_INTERVAL.min(*pause);
+    let may_yield = node.log.with_state(|state| {
+        is_copying && state.has_level_5() || state.is_prepared_replica(volume, replica)
+    });
+    may_yield.then_some(())?;
+    if is_copying {
+        *pause = SPACE_INTERVAL.min(*pause);
+    }
     node.storage.bytes_to_yield(pool, volume)
 }
 

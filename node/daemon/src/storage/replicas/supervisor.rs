@@ -237,8 +237,11 @@ impl<'a> Pass<'a> {
         let (id, writer) = (replica.id, self.replication.writer);
         let (node, files) = (&self.supervisor.node, (pool, &self.desired.volume, replica));
         if let Some(bytes) = super::seeding::bytes_to_yield(node, files, &mut self.pause) {
-            self.stop_server(id);
-            return self.changes.push(ReplicaChange::Yield(id, bytes));
+            self.changes.push(ReplicaChange::Yield(id, bytes));
+            // The writer would wait for one that is in sync.
+            if !replica.is_in_sync() {
+                return self.stop_server(id);
+            }
         }
         let is_in_use =
             writer.replica == id && writer.epoch.is_some() && self.replication.replicas.len() > 1;

@@ -18,6 +18,7 @@ use godwit_peers::peers::Peers;
 use godwit_proto::id::{MigrationId, NodeId};
 
 use crate::consensus::cluster_log::ClusterLog;
+use crate::membership::status::Membership;
 use crate::vms::processes::Guests;
 
 /// How long the target may take from the end of a copy to its entry in the log.
@@ -29,6 +30,7 @@ pub(crate) struct PreparedMemory {
     log: Arc<ClusterLog>,
     guests: Arc<Guests>,
     peers: Peers,
+    membership: Arc<Membership>,
     /// Has an empty file for each copy that this node retains, so that the next daemon can release it too.
     dir: PathBuf,
     /// When the copies arrived that the log may not name yet.
@@ -41,6 +43,7 @@ impl PreparedMemory {
         log: Arc<ClusterLog>,
         guests: Arc<Guests>,
         peers: Peers,
+        membership: Arc<Membership>,
     ) -> Arc<Self> {
         Arc::new(Self {
             dir: guests.data.prepared_memory(),
@@ -48,6 +51,7 @@ impl PreparedMemory {
             log,
             guests,
             peers,
+            membership,
             recent: Mutex::default(),
         })
     }

@@ -178,7 +178,8 @@ fn send(guests: &Guests, copy: MemoryCopy, request: MigrateRequest) -> Result<()
             if error.code() == ErrorCode::PeerProtocol
                 && guests.outdated().contains(&copy.guest) =>
         {
-            error.causing("the VM runs an older version; run `godwit vm upgrade` first")
+            let text = "the VM runs an older version; run `godwit cluster upgrade` first";
+            CodedError::new(ErrorCode::PeerProtocol, text)
         }
         error => error,
     })

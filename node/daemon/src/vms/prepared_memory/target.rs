@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use godwit_control_plane::state::{State, prepare_drain};
 use godwit_guest::guest_process::retained_memory;
-use godwit_proto::cluster::{MemoryCopy, Preparation, PreparationChange, PreparedMemory as Logged};
+use godwit_proto::cluster::{MemoryCopy, PreparationChange, PreparedMemory as Logged};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{MigrationId, NodeId};
 use godwit_proto::peer::PeerResponse;
@@ -23,8 +23,6 @@ use crate::vms::migrations;
 const POLL: Duration = Duration::from_secs(1);
 /// How long this node's state may lag behind the source's.
 const LEARN_TIMEOUT: Duration = Duration::from_secs(3);
-/// Without a daemon, a keeper ends after the longest lifetime of a preparation.
-const KEEPER_LIFETIME: Duration = Duration::from_secs(Preparation::MAX_LIFETIME_S as u64);
 
 impl PreparedMemory {
     /// Starts a process that receives `copy` from `source`, and responds with its address and token.
@@ -37,20 +35,29 @@ impl PreparedMemory {
         copy: MemoryCopy,
     ) -> Result<PeerResponse, CodedError> {
         let planned = |state: &State| {
-            let vm = state.preparation(source)?.vm(copy.guest)?;
+            let preparation = state.preparation(source)?;
+            let vm = preparation.vm(copy.guest)?;
+            // A keeper ends after this time even without a daemon.
+            let expires = preparation.expires.as_millis();
+            let left = Duration::from_millis(expires.saturating_sub(state.now().as_millis()));
             let is_current = state.guest(copy.guest)?.ownership.highest == copy.epoch;
             let stand_in = migrations::stand_in(state, copy.guest)?;
-            (vm.target == Some(self.me) && is_current).then_some((stand_in, vm.memory.is_some()))
+            (vm.target == Some(self.me) && is_current).then_some((
+                stand_in,
+                vm.memory.is_some(),
+                left,
+            ))
         };
         self.log
             .learn(LEARN_TIMEOUT, |state| planned(state).is_some())
             .await;
-        let ((launch, moves), is_refresh) = self.log.with_state(planned).ok_or_else(|| {
-            CodedError::new(
-                ErrorCode::NotFound,
-                "no drain of that VM is prepared for this node",
-            )
-        })?;
+        let ((launch, moves), is_refresh, left) =
+            self.log.with_state(planned).ok_or_else(|| {
+                CodedError::new(
+                    ErrorCode::NotFound,
+                    "no drain of that VM is prepared for this node",
+                )
+            })?;
         if !is_refresh {
             retained_memory::check_capacity(launch.machine.memory_bytes)?;
         }
@@ -60,7 +67,7 @@ impl PreparedMemory {
             if id != copy.id {
                 return tracing::warn!(%id, "ignoring a copy of memory with an unexpected ID");
             }
-            match this.retain(id, &memory) {
+            match this.retain(id, &memory, left + REPORT_TIMEOUT) {
                 Ok(()) => drop(runtime.spawn(async move {
                     this.report(source, PreparationChange::MemoryCopied(this.me, copy))
                         .await;
@@ -75,7 +82,7 @@ impl PreparedMemory {
         Ok(PeerResponse::Awaiting { address, token })
     }
 
-    fn retain(&self, id: MigrationId, memory: &File) -> io::Result<()> {
+    fn retain(&self, id: MigrationId, memory: &File, lifetime: Duration) -> io::Result<()> {
         fs::create_dir_all(&self.dir)?;
         // Otherwise the source could name the memory that another VM has left here.
         if retained_memory::exists(id) {
@@ -83,7 +90,7 @@ impl PreparedMemory {
         }
         locked(&self.recent).insert(id, Instant::now());
         File::create(self.dir.join(id.to_string()))?;
-        retained_memory::start(memory, id, KEEPER_LIFETIME)
+        retained_memory::start(memory, id, lifetime)
     }
 
     /// Releases the copies that the log no longer names, and reports those that are gone, as long as the daemon runs.
@@ -105,6 +112,7 @@ impl PreparedMemory {
             if found
                 .iter()
                 .any(|id| is_needed.iter().all(|(_, one)| one.copy.id != *id))
+                && !self.membership.was_removed()
                 && self.log.linearize().await.is_err()
             {
                 continue;
@@ -124,6 +132,10 @@ impl PreparedMemory {
 
     /// The copies that this node has according to the log, with their sources.
     fn logged(&self, state: &State) -> Vec<(NodeId, Logged)> {
+        // The log of a removed node ends before its removal.
+        if self.membership.was_removed() {
+            return Vec::new();
+        }
         let all = state.preparations().flat_map(|(source, found)| {
             let own = found.vms.iter().filter(|vm| vm.target == Some(self.me));
             own.filter_map(move |vm| Some((source, vm.memory?)))

@@ -23,7 +23,7 @@ pub(super) fn records() -> Vec<Sample> {
         is_armed: true,
         timeout_ms: 200,
         since: vm.observed.at,
-        switches_over: false,
+        switchover: Default::default(),
     }));
     state.last_loss = Some(Box::new(StandbyLoss {
         node: NODE,
