@@ -18,16 +18,15 @@ const AGE: Duration = Duration::from_secs(30);
 
 pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     let cluster = Cluster::on(bench, "auto")?;
-    for host in &cluster.nodes {
-        host.shape("wan", SHAPE)?;
-    }
+    // The way back is not measured.
+    cluster.nodes[0].shape("wan", SHAPE)?;
     cluster.godwit(&["cluster", "settings", "--cpu-overcommit", "16"], SHORT)?;
     fill(&cluster, bench)?;
     let [mut times, mut bytes] = [
         [Samples::new(), Samples::new()],
         [Samples::new(), Samples::new()],
     ];
-    rounds(bench.repeats(1, 5), LONG * 4, || {
+    rounds(bench.turns(5), LONG * 4, || {
         for is_prepared in [false, true] {
             if is_prepared {
                 cluster.godwit(
