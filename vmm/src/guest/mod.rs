@@ -263,6 +263,10 @@ impl Guest {
         let config = GuestConfig::try_from(&spec)?;
         let (signals, inbox) = Inbox::new();
         let machine = Hardware::new(config, attachments, claiming, &signals)?;
+        // Restoring the timer of an incoming VM would wait for this, during the downtime.
+        machine
+            .vm
+            .configure_timer(matches!(phase, Phase::Created))?;
         Ok(Self {
             spec: Mutex::new(Arc::new(spec)),
             hold: Mutex::default(),

@@ -1,6 +1,6 @@
 //! One virtual machine: memory slots, interrupt controller, clock, dirty log.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use godwit_proto::state::clock::ClockState;
 use godwit_proto::state::irqchip::IrqchipState;
@@ -28,6 +28,7 @@ pub struct Vm {
     xsave_bytes: usize,
     /// The current slot of video memory, which the guest can move.
     video: Mutex<Option<kvm_userspace_memory_region>>,
+    timer_setup: OnceLock<super::pit::InBackground>,
 }
 
 impl Vm {
@@ -38,6 +39,7 @@ impl Vm {
             ring_entries: 0,
             xsave_bytes,
             video: Mutex::default(),
+            timer_setup: OnceLock::new(),
         }
     }
 
@@ -60,7 +62,18 @@ impl Vm {
             flags: KVM_PIT_SPEAKER_DUMMY,
             ..Default::default()
         };
-        attempt("create the timer", self.fd.create_pit2(config))?;
+        attempt("create the timer", self.fd.create_pit2(config))
+    }
+
+    /// Makes the timer drop missed ticks. That takes longer than the rest of a start, so it can run `in_background`.
+    ///
+    /// # Errors
+    /// [`KvmError::Ioctl`].
+    pub(crate) fn configure_timer(&self, in_background: bool) -> Result<(), KvmError> {
+        if in_background && let Ok(setup) = super::pit::InBackground::start(self.fd.clone()) {
+            self.timer_setup.get_or_init(|| setup);
+            return Ok(());
+        }
         super::pit::drop_missed_ticks(&self.fd)
     }
 

@@ -129,6 +129,14 @@ impl Vm {
         }
     }
 
+    /// See [`kvm::Vm::configure_timer`].
+    pub(crate) fn configure_timer(&self, in_background: bool) -> Result<(), ProcessorError> {
+        match self {
+            Self::Kvm(vm, _) => Ok(vm.configure_timer(in_background)?),
+            Self::Software(_) => Ok(()),
+        }
+    }
+
     /// The slots in which this machine maps `ram` and logs writes to it.
     pub(crate) fn slots(&self, ram: &GuestRam) -> Vec<MemorySlot> {
         match self {
