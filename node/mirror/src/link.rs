@@ -10,6 +10,7 @@ use godwit_migration::transport::{Fingerprint, Identity, pinned};
 use godwit_proto::cluster::ReplicaServer;
 use quinn::{RecvStream, SendStream};
 use tokio::runtime::{Builder, Handle};
+use tokio::sync::Notify;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
@@ -23,6 +24,10 @@ use crate::wire::{Frame, tuning};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Smaller payloads are copied into one buffer, and larger ones are passed to QUIC as they are.
 const BATCH_BYTES: usize = 64 << 10;
+/// After this many writes in a row, a batch that is not full waits for more. A message for each takes more CPU time than the write.
+const BURST_WRITES: u32 = 4;
+/// How long it waits, unless another kind of request follows. Nothing waits for the replica to receive a write.
+const BATCH_DELAY: Duration = Duration::from_millis(1);
 /// Repairs are compressed while a byte waits longer than this for the link, which is about 2 Gb/s.
 const SLOW_NANOS_PER_BYTE: u128 = 4;
 /// The amount of repairs over which that is measured; larger than QUIC's window.
@@ -66,7 +71,7 @@ type Report = Arc<dyn Fn(LinkEvent) + Send + Sync>;
 /// A connection. Dropping it closes the connection.
 pub(crate) struct Link {
     /// The writer limits what is in it.
-    queue: UnboundedSender<Item>,
+    queue: Queue,
     task: JoinHandle<()>,
     is_needed: Arc<AtomicBool>,
 }
@@ -76,14 +81,31 @@ enum Item {
     Probe,
 }
 
+#[derive(Clone)]
+struct Queue {
+    items: UnboundedSender<Item>,
+    /// Ends the wait of a batch.
+    urgent: Arc<Notify>,
+}
+
+impl Queue {
+    fn push(&self, item: Item) {
+        let is_urgent = !matches!(item, Item::Request(Request::Change(_)));
+        // If the task has ended, it has reported why.
+        let _ = self.items.send(item);
+        if is_urgent {
+            self.urgent.notify_one();
+        }
+    }
+}
+
 /// Tests the disk at the other end of a connection, without the writer.
-pub(crate) struct Prober(UnboundedSender<Item>);
+pub(crate) struct Prober(Queue);
 
 impl Prober {
     /// Makes the replica store its flush record again and sync. It responds with the ticket [`PROBE`].
     pub(crate) fn probe(&self) {
-        // If the task has ended, it has reported why.
-        let _ = self.0.send(Item::Probe);
+        self.0.push(Item::Probe);
     }
 }
 
@@ -96,7 +118,9 @@ impl Link {
         watch: Arc<Watch>,
         report: Report,
     ) -> Self {
-        let (queue, requests) = unbounded_channel();
+        let ((items, requests), urgent) = (unbounded_channel(), Arc::<Notify>::default());
+        let requests = (requests, urgent.clone());
+        let queue = Queue { items, urgent };
         let is_needed = Arc::<AtomicBool>::default();
         let flag = is_needed.clone();
         // The writer cannot set the flag while it is stuck.
@@ -122,8 +146,7 @@ impl Link {
     }
 
     pub(crate) fn send(&self, request: Request) {
-        // If the task has ended, it has reported why.
-        let _ = self.queue.send(Item::Request(request));
+        self.queue.push(Item::Request(request));
     }
 
     pub(crate) fn prober(&self) -> Prober {
@@ -145,7 +168,7 @@ async fn run(
     network: &Network,
     server: &ReplicaServer,
     term: u64,
-    requests: UnboundedReceiver<Item>,
+    requests: (UnboundedReceiver<Item>, Arc<Notify>),
     report: &Report,
     is_needed: impl Fn() -> bool,
 ) -> io::Result<()> {
@@ -187,13 +210,13 @@ async fn receive(mut stream: RecvStream, expected: &AtomicU64, report: &Report) 
 
 async fn send(
     mut stream: SendStream,
-    mut requests: UnboundedReceiver<Item>,
+    (mut requests, urgent): (UnboundedReceiver<Item>, Arc<Notify>),
     expected: &AtomicU64,
     report: &Report,
 ) -> io::Result<()> {
     let (mut batch, mut weight) = (BytesMut::new(), Weight::default());
     let (mut is_slow, mut waited, mut sampled) = (false, Duration::ZERO, 0);
-    let mut record = None;
+    let (mut record, mut writes) = (None, 0_u32);
     while let Some(item) = requests.recv().await {
         let request = match item {
             Item::Request(request) => {
@@ -213,6 +236,10 @@ async fn send(
         if request.has_response() {
             expected.fetch_add(1, Ordering::Relaxed);
         }
+        writes = match request {
+            Request::Change(_) => writes.saturating_add(1),
+            _ => 0,
+        };
         let mut frame = Frame::from(request);
         if is_slow {
             frame.compress();
@@ -220,6 +247,9 @@ async fn send(
         frame.put_header(&mut batch);
         if frame.payload.len() < BATCH_BYTES {
             batch.put(&mut frame.payload);
+            if batch.len() < BATCH_BYTES && requests.is_empty() && writes >= BURST_WRITES {
+                let _ = timeout(BATCH_DELAY, urgent.notified()).await;
+            }
             if batch.len() < BATCH_BYTES && !requests.is_empty() {
                 continue;
             }
