@@ -57,6 +57,10 @@ pub struct BenchGuest {
     pub huge_pages: Option<&'static str>,
     /// A raw disk.
     pub disk: Option<PathBuf>,
+    /// The initial RAM disk of Linux.
+    pub initrd: Option<PathBuf>,
+    /// Whether its CPU is emulated.
+    pub is_emulated: bool,
     /// What lies in its memory before it starts.
     pub content: Option<Content>,
 }
@@ -81,6 +85,8 @@ impl BenchGuest {
             memory_mib: 512,
             huge_pages: None,
             disk: None,
+            initrd: None,
+            is_emulated: !Path::new("/dev/kvm").exists(),
             content: None,
         }
     }
@@ -95,7 +101,12 @@ impl BenchGuest {
     /// Under Godwit. Devices that the guest does not need are left out, as QEMU's are.
     #[must_use]
     pub fn godwit(&self, bench: &Bench) -> Command {
-        let mut command = Command::new(&bench.godwit);
+        self.godwit_at(&bench.godwit)
+    }
+
+    /// As [`BenchGuest::godwit`], under this build of Godwit.
+    pub(super) fn godwit_at(&self, program: &Path) -> Command {
+        let mut command = Command::new(program);
         command
             .args(["run", "--no-rng", "--kernel"])
             .arg(&self.kernel)
@@ -105,8 +116,12 @@ impl BenchGuest {
         if let Some(kind) = self.huge_pages {
             command.args(["--huge-pages", kind]);
         }
-        if let Some(content) = &self.content {
-            command.arg("--initrd").arg(&content.file);
+        if self.is_emulated {
+            command.args(["--processor", "software"]);
+        }
+        let content = self.content.as_ref().map(|content| &content.file);
+        if let Some(file) = self.initrd.as_ref().or(content) {
+            command.arg("--initrd").arg(file);
         }
         if let Some(disk) = &self.disk {
             command.arg("--disk").arg(disk);
@@ -154,6 +169,9 @@ impl BenchGuest {
             .arg("-kernel")
             .arg(&self.kernel)
             .args(["-append", &self.cmdline]);
+        if let Some(initrd) = &self.initrd {
+            command.arg("-initrd").arg(initrd);
+        }
         if let Some(content) = &self.content {
             let (file, at) = (content.file.display(), self.content_at());
             let loader = format!("loader,file={file},addr={at:#x},force-raw=on");

@@ -193,7 +193,7 @@ pub struct Bench {
     pub only: String,
     /// The program under measurement; this one where there are no guests.
     pub godwit: PathBuf,
-    /// An earlier version's `godwit`, for the parts `idle` of `disks` and `mesh` of `images`.
+    /// An earlier version's `godwit`, for the parts that compare with one.
     pub baseline: Option<PathBuf>,
     /// QEMU, if it can be had.
     pub peer: Option<Peer>,

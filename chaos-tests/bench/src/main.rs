@@ -11,7 +11,7 @@ usage: bench SUBJECT [--quick] [--runs N] [--json] [--only PART] [--baseline BIN
   --runs      the number of runs of a comparison, at full size
   --json      print the results as one JSON document
   --only      run only the parts whose name contains PART
-  --baseline  an earlier version's godwit, for `idle` of `disks` and `mesh` of `images`
+  --baseline  an earlier version's godwit, for the parts `virtio-blk`, `no gain`, `idle` of `disks`, and `mesh`
 GODWIT_BIN names a godwit binary to measure instead of a new release build.";
 
 /// How it is used, with the subjects and their parts.

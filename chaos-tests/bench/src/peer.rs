@@ -1,10 +1,11 @@
 //! QEMU, the VMM that Godwit is compared with.
 
+use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use godwit_chaos_tests::nested::Assets;
 use godwit_chaos_tests::nested::external;
+use godwit_chaos_tests::nested::newest_qemu::NewestQemu;
 
 const QUERY: Duration = Duration::from_secs(20);
 
@@ -17,27 +18,27 @@ pub struct Peer {
 
 #[derive(Debug)]
 enum Source {
-    Fetched(Assets),
+    Fetched(NewestQemu),
     Installed,
 }
 
 impl Source {
     fn command(&self) -> Command {
         match self {
-            Self::Fetched(assets) => assets.qemu(),
+            Self::Fetched(qemu) => qemu.command(),
             Self::Installed => Command::new("qemu-system-x86_64"),
         }
     }
 }
 
 impl Peer {
-    /// The QEMU of the nested tests, else the one that is installed. Says loudly when there is none.
+    /// The newest QEMU of Debian, else the one that is installed. Says loudly when there is none.
     #[must_use]
     pub fn find() -> Option<Self> {
-        let fetched = match Assets::fetch() {
-            Ok(assets) => Some(Source::Fetched(assets)),
+        let fetched = match NewestQemu::fetch() {
+            Ok(qemu) => Some(Source::Fetched(qemu)),
             Err(error) => {
-                eprintln!("bench: the QEMU used by the nested tests is unavailable: {error}");
+                eprintln!("bench: cannot download QEMU: {error}");
                 None
             }
         };
@@ -74,11 +75,10 @@ impl Peer {
         self.source.command()
     }
 
-    /// The pieces of nested machines, where they could be had.
-    #[must_use]
-    pub fn assets(&self) -> Option<&Assets> {
+    /// The directory with the files of its packages, if it was downloaded.
+    pub(super) fn packages(&self) -> Option<&Path> {
         match &self.source {
-            Source::Fetched(assets) => Some(assets),
+            Source::Fetched(qemu) => Some(qemu.root()),
             Source::Installed => None,
         }
     }

@@ -56,6 +56,7 @@ pub mod image;
 pub mod libraries;
 pub mod load;
 pub mod modules;
+pub mod newest_qemu;
 pub mod process;
 pub mod vmm;
 

@@ -6,6 +6,7 @@
 mod busy;
 mod cluster;
 mod idle;
+mod image;
 mod io;
 mod migration;
 mod qemu;
@@ -21,6 +22,7 @@ pub(super) const PARTS: &[Part] = &[
     ("local", io::local),
     ("downtime", migration::to_replica),
     ("busy fast", busy::on_fast_disks),
+    ("image", image::first_migration),
     ("scaling", io::scaling),
     ("file systems", io::file_systems),
     ("snapshot", snapshots::cost),

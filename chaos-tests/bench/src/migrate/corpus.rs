@@ -70,12 +70,7 @@ pub(super) fn non_zero_bytes(content: &Content) -> Result<f64, BenchError> {
 
 /// The fetched packages' files one after another, again from the first when they do not reach.
 fn files(bench: &Bench, length: usize) -> Result<Vec<u8>, BenchError> {
-    let assets = bench.peer.as_ref().and_then(|peer| peer.assets());
-    let program = assets.map(godwit_chaos_tests::nested::Assets::qemu_program);
-    // The program lies in usr/bin of the folder that everything was unpacked into.
-    let root = program
-        .as_deref()
-        .and_then(|program| program.ancestors().nth(3));
+    let root = bench.peer.as_ref().and_then(|peer| peer.packages());
     let root = root.ok_or(BenchError::Peer(
         "its packages were not downloaded".to_owned(),
     ))?;

@@ -1,7 +1,7 @@
 //! A guest of Godwit that moves.
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
@@ -20,6 +20,7 @@ const POLL: Duration = Duration::from_millis(2);
 #[derive(Debug)]
 pub(super) struct GodwitProcess {
     pub(super) program: Program,
+    binary: PathBuf,
     socket: PathBuf,
     /// Where it waits and with which token.
     invitation: Option<(String, String)>,
@@ -27,38 +28,54 @@ pub(super) struct GodwitProcess {
 
 impl GodwitProcess {
     /// Starts `guest` at the source.
-    pub(super) fn run(bench: &Bench, link: &Link, guest: &BenchGuest) -> Result<Self, BenchError> {
+    pub(super) fn run(
+        bench: &Bench,
+        binary: &Path,
+        link: &Link,
+        guest: &BenchGuest,
+    ) -> Result<Self, BenchError> {
         let socket = fresh(bench, "Source.sock");
-        let mut command = guest.godwit(bench);
+        let mut command = guest.godwit_at(binary);
         command.arg("--socket").arg(&socket);
         let program = Program::start("godwit run", &mut link.host(End::Source).wrap(&command))?;
         Ok(Self {
             program,
+            binary: binary.into(),
             socket,
             invitation: None,
         })
     }
 
-    /// Waits for a guest at the target.
-    pub(super) fn receive(bench: &Bench, link: &Link) -> Result<Self, BenchError> {
-        let socket = fresh(bench, "Target.sock");
+    /// Waits for `guest` at `end`.
+    pub(super) fn receive(
+        bench: &Bench,
+        binary: &Path,
+        link: &Link,
+        end: End,
+        guest: &BenchGuest,
+    ) -> Result<Self, BenchError> {
+        let socket = fresh(bench, &format!("{end:?}.sock"));
         let token = fresh(bench, "token");
-        let mut command = Command::new(&bench.godwit);
+        let mut command = Command::new(binary);
         // The benchmark itself holds the memory that the target will get: see `warm`.
         command.args(["receive", "--overcommit"]);
-        command.args(["--listen", &format!("{}:0", End::Target.address())]);
+        command.args(["--listen", &format!("{}:0", end.address())]);
+        if guest.is_emulated {
+            command.args(["--processor", "software"]);
+        }
         command
             .arg("--socket")
             .arg(&socket)
             .arg("--token-file")
             .arg(&token);
-        let program = Program::start("godwit receive", &mut link.host(End::Target).wrap(&command))?;
+        let program = Program::start("godwit receive", &mut link.host(end).wrap(&command))?;
         poll(START, POLL, || token.exists().then_some(()));
         let text =
             fs::read_to_string(&token).map_err(failed("read the token of godwit receive"))?;
         let mut words = text.lines().map(str::to_owned);
         Ok(Self {
             program,
+            binary: binary.into(),
             socket,
             invitation: words.next().zip(words.next()),
         })
@@ -67,14 +84,13 @@ impl GodwitProcess {
     /// Moves the guest to `target`; returns how long that took, seen from outside, and the receipt.
     pub(super) fn migrate(
         &self,
-        bench: &Bench,
         target: &Self,
         asked: &Asked,
     ) -> Result<(Duration, Value), BenchError> {
         let invitation = target.invitation.as_ref();
         let (address, token) =
             invitation.ok_or_else(|| BenchError::missing("godwit receive", "a token"))?;
-        let mut command = Command::new(&bench.godwit);
+        let mut command = Command::new(&self.binary);
         command
             .args(["migrate", "--json", "--to", address, "--token", token])
             .args(["--mode", asked.mode.name()])

@@ -62,6 +62,13 @@ pub(crate) enum End {
 }
 
 impl End {
+    pub(super) fn other(self) -> Self {
+        match self {
+            Self::Source => Self::Target,
+            Self::Target => Self::Source,
+        }
+    }
+
     /// Its address.
     pub(super) fn address(self) -> Ipv4Addr {
         Ipv4Addr::new(10, 77, 0, 1 + self as u8)
@@ -121,8 +128,8 @@ impl Link {
         &self.hosts[end as usize]
     }
 
-    /// Bytes that the source has put on the wire of a shaped link, with all headers.
-    pub(super) fn wire_bytes(&self) -> Result<u64, BenchError> {
-        self.host(End::Source).shaped_bytes(INTERFACE)
+    /// Bytes that one end has put on the wire of a shaped link, with all headers.
+    pub(super) fn wire_bytes(&self, end: End) -> Result<u64, BenchError> {
+        self.host(end).shaped_bytes(INTERFACE)
     }
 }

@@ -9,12 +9,14 @@ mod bytes;
 mod cloud_hypervisor;
 mod corpus;
 mod cost;
+mod debian;
 mod follow;
 mod godwit;
 mod heartbeat;
 mod large;
 mod link;
 mod lossy;
+mod no_gain;
 mod one_copy;
 mod page_cache;
 mod qemu;
@@ -35,6 +37,9 @@ pub(super) const PARTS: &[Part] = &[
     ("four times the link", follow::four_times_the_link),
     ("bytes", bytes::contents),
     ("page cache", page_cache::total_time),
+    ("no gain", no_gain::total_time),
+    ("Debian files", debian::files),
+    ("Debian PostgreSQL", debian::postgres),
     ("encrypted 1500", rate::random_1500),
     ("lossy", lossy::throughput),
     ("large 1 TiB", large::one_tib),

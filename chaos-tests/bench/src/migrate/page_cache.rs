@@ -2,16 +2,14 @@
 //!
 //! Both ends open the same file, which stands for a replica on the target. It is either in the host's cache, or was dropped from it.
 
-use std::fs::File;
 use std::time::Duration;
 
-use rustix::fs::{Advice, fadvise};
-
 use super::super::guests::BenchGuest;
-use super::super::{Aim, Bench, BenchError, Row, Samples, failed, image};
+use super::super::{Aim, Bench, BenchError, Row, Samples, image};
 use super::corpus::Kind;
 use super::heartbeat;
 use super::link::{Link, Speed};
+use super::no_gain::evict;
 use super::qemu::{Channels, Tuning};
 use super::trip::{Asked, Mover, Pair};
 
@@ -24,9 +22,7 @@ pub(super) fn total_time(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     let cmdline = format!("{} cache=verify:1", heartbeat::calm_words());
     let mut guest = BenchGuest::new(&image::payload(bench)?, &cmdline);
     let disk = Kind::Random.content(bench, CACHE_MIB)?.file;
-    let file = File::open(&disk).and_then(|file| file.sync_all().map(|()| file));
-    let file = file.map_err(failed("sync the guest's disk"))?;
-    (guest.memory_mib, guest.disk) = (CACHE_MIB + OTHER_MIB, Some(disk));
+    (guest.memory_mib, guest.disk) = (CACHE_MIB + OTHER_MIB, Some(disk.clone()));
     let asked = Asked {
         ready: "cache passes=",
         content_bytes: CACHE_MIB << 20,
@@ -47,9 +43,7 @@ pub(super) fn total_time(bench: &Bench) -> Result<Vec<Row>, BenchError> {
         for (&(mover, is_cold), [seconds, mib]) in turns.iter().zip(&mut samples) {
             let mut pair = Pair::start(bench, &link, &guest, mover, &asked)?;
             if is_cold {
-                let dropped =
-                    fadvise(&file, 0, None, Advice::DontNeed).map_err(std::io::Error::from);
-                dropped.map_err(failed("drop the guest's disk from the cache"))?;
+                evict(&disk)?;
             }
             let trip = pair.migrate(bench, &link, &asked)?;
             seconds.push(trip.total.as_secs_f64());

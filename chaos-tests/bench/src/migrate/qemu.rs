@@ -1,7 +1,6 @@
 //! A guest of QEMU that moves, with the settings that users tune.
 
 use std::fs;
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
@@ -30,7 +29,7 @@ pub(super) enum Channels {
     One,
     /// `multifd`, so many channels, no compression.
     Multi(u8),
-    /// `multifd` with zstd level 1.
+    /// `multifd` with zstd.
     MultiZstd(u8),
 }
 
@@ -40,6 +39,7 @@ pub(super) struct Tuning {
     pub(super) channels: Channels,
     pub(super) dirty_ring: bool,
     pub(super) tls: bool,
+    zstd_level: u8,
 }
 
 impl Tuning {
@@ -49,7 +49,12 @@ impl Tuning {
             channels,
             dirty_ring: false,
             tls: false,
+            zstd_level: 1,
         }
+    }
+
+    pub(super) const fn with_zstd_level(self, zstd_level: u8) -> Self {
+        Self { zstd_level, ..self }
     }
 
     /// With the dirty ring of KVM.
@@ -70,7 +75,7 @@ impl Tuning {
         let mut name = match self.channels {
             Channels::One => "QEMU".to_owned(),
             Channels::Multi(count) => format!("QEMU multifd {count}"),
-            Channels::MultiZstd(count) => format!("QEMU multifd {count} zstd"),
+            Channels::MultiZstd(count) => format!("QEMU multifd {count} zstd {}", self.zstd_level),
         };
         if self.dirty_ring {
             name += ", dirty ring";
@@ -105,7 +110,7 @@ impl Tuning {
             Channels::MultiZstd(count) => {
                 parameters["multifd-channels"] = count.into();
                 parameters["multifd-compression"] = "zstd".into();
-                parameters["multifd-zstd-level"] = 1.into();
+                parameters["multifd-zstd-level"] = self.zstd_level.into();
             }
         }
         if self.tls {
@@ -120,38 +125,51 @@ impl Tuning {
 pub(super) struct QemuProcess {
     pub(super) program: Program,
     qmp: Qmp,
+    end: End,
 }
 
 impl QemuProcess {
-    /// Waits for `guest` at the target.
+    /// Waits for `guest` at `end`.
     pub(super) fn receive(
-        bench: &Bench,
-        peer: &Peer,
-        link: &Link,
-        guest: &BenchGuest,
-        tuning: Tuning,
-        asked: &Asked,
-    ) -> Result<Self, BenchError> {
-        let mut target = Self::start(bench, peer, link, End::Target, guest, tuning)?;
-        target.set(tuning, asked)?;
-        target.qmp.run("migrate-incoming", &uri())?;
-        Ok(target)
-    }
-
-    /// Starts `guest` at the source, or a QEMU that is not yet listening at the target.
-    pub(super) fn start(
         bench: &Bench,
         peer: &Peer,
         link: &Link,
         end: End,
         guest: &BenchGuest,
         tuning: Tuning,
+        asked: &Asked,
+    ) -> Result<Self, BenchError> {
+        let mut target = Self::spawn(bench, peer, link, end, guest, tuning, true)?;
+        target.set(tuning, asked)?;
+        target.qmp.run("migrate-incoming", &uri(end))?;
+        Ok(target)
+    }
+
+    /// Starts `guest` at the source.
+    pub(super) fn run(
+        bench: &Bench,
+        peer: &Peer,
+        link: &Link,
+        guest: &BenchGuest,
+        tuning: Tuning,
+    ) -> Result<Self, BenchError> {
+        Self::spawn(bench, peer, link, End::Source, guest, tuning, false)
+    }
+
+    fn spawn(
+        bench: &Bench,
+        peer: &Peer,
+        link: &Link,
+        end: End,
+        guest: &BenchGuest,
+        tuning: Tuning,
+        is_incoming: bool,
     ) -> Result<Self, BenchError> {
         let socket = fresh(bench, &format!("{end:?}.qmp"));
         let accelerator = match tuning.dirty_ring {
             true => "kvm,dirty-ring-size=4096",
-            false if Path::new("/dev/kvm").exists() => "kvm",
-            false => "tcg",
+            false if guest.is_emulated => "tcg",
+            false => "kvm",
         };
         let machine = match guest.disk {
             Some(_) => QemuMachine::Q35SeaBios,
@@ -160,7 +178,7 @@ impl QemuProcess {
         let mut command = guest.qemu_with(peer, machine, "threads", accelerator);
         let server = format!("unix:{},server=on,wait=off", socket.display());
         command.args(["-qmp", &server]);
-        if end == End::Target {
+        if is_incoming {
             command.args(["-incoming", "defer"]);
         }
         if tuning.tls {
@@ -170,6 +188,7 @@ impl QemuProcess {
         Ok(Self {
             program,
             qmp: Qmp::connect(&socket)?,
+            end,
         })
     }
 
@@ -190,7 +209,7 @@ impl QemuProcess {
     ) -> Result<(Duration, Value), BenchError> {
         self.set(tuning, asked)?;
         let begin = Instant::now();
-        self.qmp.run("migrate", &uri())?;
+        self.qmp.run("migrate", &uri(self.end.other()))?;
         let mut follows = asked.mode != Mode::PreCopy;
         loop {
             let info = self.qmp.run("query-migrate", &json!({}))?;
@@ -217,8 +236,8 @@ fn goes_first(info: &Value) -> bool {
     info["ram"]["dirty-sync-count"].as_u64() > Some(1)
 }
 
-fn uri() -> Value {
-    json!({ "uri": format!("tcp:{}:{PORT}", End::Target.address()) })
+fn uri(target: End) -> Value {
+    json!({ "uri": format!("tcp:{}:{PORT}", target.address()) })
 }
 
 /// The object with the key that both ends share.

@@ -46,7 +46,7 @@ impl Results {
     pub(super) fn push(&mut self, mover: Mover<'_>, value: f64) {
         match mover {
             Mover::Godwit => self.godwit.push(value),
-            Mover::Qemu(..) => self.push_baseline(0, mover.name(), value),
+            Mover::Qemu(..) | Mover::Earlier(_) => self.push_baseline(0, mover.name(), value),
             Mover::CloudHypervisor(..) => self.push_baseline(1, mover.name(), value),
         }
     }

@@ -1,6 +1,7 @@
 //! One migration of one guest, with any VMM, and what was seen of it.
 
 use std::ops::Range;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
@@ -25,6 +26,8 @@ const QUIET: Duration = Duration::from_millis(300);
 pub(super) enum Mover<'a> {
     /// Godwit, with its defaults.
     Godwit,
+    /// An earlier build of Godwit.
+    Earlier(&'a Path),
     /// QEMU as it is set.
     Qemu(&'a Peer, Tuning),
     /// Cloud Hypervisor in pre-copy mode, with this many TLS connections.
@@ -35,6 +38,7 @@ impl Mover<'_> {
     pub(super) fn name(self) -> String {
         match self {
             Self::Godwit => "Godwit".to_owned(),
+            Self::Earlier(_) => "--baseline".to_owned(),
             Self::Qemu(_, tuning) => tuning.name(),
             Self::CloudHypervisor(_, count) => {
                 format!("{}, TLS, connections={count}", cloud_hypervisor::NAME)
@@ -163,14 +167,18 @@ impl Pair {
         mover: Mover<'_>,
         asked: &Asked,
     ) -> Result<Self, BenchError> {
+        let godwit = |binary: &Path| {
+            Ok::<_, BenchError>(Self::Godwit {
+                source: GodwitProcess::run(bench, binary, link, guest)?,
+                target: GodwitProcess::receive(bench, binary, link, End::Target, guest)?,
+            })
+        };
         let mut pair = match mover {
-            Mover::Godwit => Self::Godwit {
-                source: GodwitProcess::run(bench, link, guest)?,
-                target: GodwitProcess::receive(bench, link)?,
-            },
+            Mover::Godwit => godwit(&bench.godwit)?,
+            Mover::Earlier(binary) => godwit(binary)?,
             Mover::Qemu(peer, tuning) => Self::Qemu {
-                source: QemuProcess::start(bench, peer, link, End::Source, guest, tuning)?,
-                target: QemuProcess::receive(bench, peer, link, guest, tuning, asked)?,
+                source: QemuProcess::run(bench, peer, link, guest, tuning)?,
+                target: QemuProcess::receive(bench, peer, link, End::Target, guest, tuning, asked)?,
                 tuning,
             },
             Mover::CloudHypervisor(binary, connections) => Self::CloudHypervisor(
@@ -218,7 +226,7 @@ impl Pair {
         said.extend(self.programs()[0].lines_until_quiet(Duration::ZERO));
         let before = Beats::listen(self.programs()[0], epoch, beats, &mut said)?;
         let count = || match link.speed.bytes_per_second() {
-            Some(_) => link.wire_bytes(),
+            Some(_) => link.wire_bytes(End::Source),
             None => Ok(0),
         };
         let bytes_before = count()?;
@@ -229,7 +237,7 @@ impl Pair {
         let usual = |end: usize| (busy_before[end] - idle_before[end]) / idle_seconds;
         let ((total, own), busy) = memory.release_during(|| {
             let outcome = match self {
-                Self::Godwit { source, target } => source.migrate(bench, target, asked)?,
+                Self::Godwit { source, target } => source.migrate(target, asked)?,
                 Self::Qemu { source, tuning, .. } => source.migrate(*tuning, asked)?,
                 Self::CloudHypervisor(pair) => (pair.migrate(bench, asked)?, Value::Null),
             };

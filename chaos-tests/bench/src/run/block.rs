@@ -3,6 +3,7 @@
 //! All VMMs use the same file through the page cache, which holds all of it, so
 //! the device model is measured and no disk. QEMU gets an I/O thread, and the better of
 //! its two ways to do I/O counts. It needs its default firmware, which sets up PCI.
+//! `--baseline` replaces the other VMMs.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -24,11 +25,18 @@ struct Case {
     unit: &'static str,
 }
 
-const WRITE: Case = Case {
-    name: "sequential write, 128 KiB, depth 32",
-    options: "op:write,block:131072,depth:32",
-    unit: "MB/s",
-};
+const WRITES: [Case; 2] = [
+    Case {
+        name: "sequential write, 128 KiB, depth 32",
+        options: "op:write,block:131072,depth:32",
+        unit: "MB/s",
+    },
+    Case {
+        name: "random write, 4 KiB, depth 32",
+        options: "op:randwrite,block:4096,depth:32",
+        unit: "IOPS",
+    },
+];
 const READS: [Case; 3] = [
     Case {
         name: "sequential read, 128 KiB, depth 32",
@@ -52,7 +60,7 @@ pub(super) fn reads(bench: &Bench) -> Result<Vec<Row>, BenchError> {
 }
 
 pub(super) fn writes(bench: &Bench) -> Result<Vec<Row>, BenchError> {
-    measure(bench, [WRITE])
+    measure(bench, WRITES)
 }
 
 fn measure(bench: &Bench, cases: impl IntoIterator<Item = Case>) -> Result<Vec<Row>, BenchError> {
@@ -69,10 +77,15 @@ fn measure(bench: &Bench, cases: impl IntoIterator<Item = Case>) -> Result<Vec<R
         let name = format!("virtio-blk {}", case.name);
         guest.disk = Some(disk.0.clone());
         let (mut godwit, mut qemu) = (Samples::new(), [const { Samples::new() }; 2]);
-        let mut cloud = Samples::new();
+        let (mut cloud, mut earlier) = (Samples::new(), Samples::new());
         for _ in 0..bench.runs() {
             let program = Program::start("godwit", &mut guest.godwit(bench))?;
             godwit.push(result(program, case.unit)?);
+            if let Some(binary) = &bench.baseline {
+                let program = Program::start("--baseline", &mut guest.godwit_at(binary))?;
+                earlier.push(result(program, case.unit)?);
+                continue;
+            }
             if let Some(peer) = &bench.peer {
                 for (samples, aio) in qemu.iter_mut().zip(AIO) {
                     let mut command = guest.qemu(peer, QemuMachine::Q35SeaBios, aio);
@@ -84,6 +97,11 @@ fn measure(bench: &Bench, cases: impl IntoIterator<Item = Case>) -> Result<Vec<R
                 let program = Program::start(cloud_hypervisor::NAME, &mut binary.run(&guest))?;
                 cloud.push(result(program, case.unit)?);
             }
+        }
+        if bench.baseline.is_some() {
+            let row = Row::new(name.as_str(), case.unit, &godwit, Aim::AtLeastOfPeer(0.98));
+            rows.push(row.beside("--baseline", &earlier));
+            continue;
         }
         let by_median = |one: &usize, two: &usize| {
             let median = |index: usize| qemu[index].median().unwrap_or(0.0);

@@ -9,28 +9,49 @@ use super::super::{cloud_hypervisor, overhead, wakeups};
 use super::{PATIENCE, image};
 
 const PERIOD: Duration = Duration::from_secs(1);
+const FURTHER_VMS: usize = 7;
 
 #[derive(Default)]
 struct Costs {
     mib: Samples,
+    /// What each further VM adds. The VMs of a host share the pages of the program.
+    further_mib: Samples,
     wakeups: Samples,
 }
 
 impl Costs {
     fn add(&mut self, name: &str, mut command: Command) -> Result<(), BenchError> {
-        let mut program = Program::start(name, &mut command)?;
-        // The guest prints the first heartbeat before it has finished booting.
-        for _ in 0..2 {
-            program.line("heartbeat", PATIENCE)?;
+        let mut start = || {
+            let mut program = Program::start(name, &mut command)?;
+            // The guest prints the first heartbeat before it has finished booting.
+            for _ in 0..2 {
+                program.line("heartbeat", PATIENCE)?;
+            }
+            Ok::<_, BenchError>(program)
+        };
+        let mut programs = vec![start()?];
+        let first = programs[0].pid();
+        self.wakeups.push(wakeups::per_second(first, PERIOD)?);
+        let alone = overhead::mib(first)?;
+        for _ in 0..FURTHER_VMS {
+            programs.push(start()?);
         }
-        self.wakeups
-            .push(wakeups::per_second(program.pid(), PERIOD)?);
-        self.mib.push(overhead::mib(program.pid())?);
+        let all = programs.iter().map(|program| overhead::mib(program.pid()));
+        let all = all.sum::<Result<f64, _>>()?;
+        self.mib.push(alone);
+        self.further_mib.push((all - alone) / FURTHER_VMS as f64);
         Ok(())
     }
 
-    fn rows(&self, name: &str, baseline: &Self) -> [Row; 2] {
+    fn rows(&self, name: &str, baseline: &Self) -> [Row; 3] {
         [
+            Row::new(
+                "idle memory overhead of each further VM (PSS)",
+                "MiB",
+                &self.further_mib,
+                Aim::AtMostOfPeer(1.2),
+            )
+            .beside(name, &baseline.further_mib),
             Row::new(
                 "idle memory overhead (PSS)",
                 "MiB",

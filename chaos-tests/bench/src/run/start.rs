@@ -91,7 +91,7 @@ fn against_cloud_hypervisor(
         godwit.push_ms(time("godwit", &mut guest.godwit(bench), mark)?);
         cloud.push_ms(time(cloud_hypervisor::NAME, &mut binary.run(guest), mark)?);
     }
-    let row = Row::new(mark.name(), "ms", &godwit, Aim::Nothing);
+    let row = Row::new(mark.name(), "ms", &godwit, Aim::AtMostOfPeer(1.2));
     Ok(Some(row.beside(cloud_hypervisor::NAME, &cloud)))
 }
 
