@@ -7,7 +7,7 @@ use godwit_proto::cluster::{
     Blocker, ClusterCommand, Command, DrainPlan, DrainWay, MigrationPhase, MigrationReason,
     Operation, OperationKind, OperationState, Owner, limits,
 };
-use godwit_proto::codes::CodedError;
+use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{Epoch, GuestId, MigrationId, NodeId, OperationId, Revision};
 use godwit_proto::migrate::Terms;
 use xxhash_rust::xxh3::xxh3_128;
@@ -127,10 +127,15 @@ impl Controller {
             }
             if of_drain && is_there && !self.moves.is_due(*guest, failures.count, now) {
                 later.insert(*guest);
-                failed.push(Blocker {
-                    guest: *guest,
-                    error: told(failures),
-                });
+                // A target's lack of space may be over by the next attempt, whose plan reports it otherwise.
+                let is_replanned =
+                    failures.last.1.code() == ErrorCode::Unschedulable && !given_up.contains(guest);
+                if !is_replanned {
+                    failed.push(Blocker {
+                        guest: *guest,
+                        error: told(failures),
+                    });
+                }
             }
         }
         let planned = state.plan_of(drain.id);
