@@ -28,7 +28,10 @@ pub fn heartbeat_interval(timeout: Duration) -> Duration {
 /// Why a primary ends its stream to make the standby take over (SBY-16).
 #[must_use]
 pub fn switchover_reason() -> CodedError {
-    CodedError::new(ErrorCode::NodeNotReady, "the VM's host is shutting down")
+    CodedError::new(
+        ErrorCode::NodeNotReady,
+        "the VM was to switch over for a drain or a shutdown of its host",
+    )
 }
 
 /// Whether a primary in this phase has ended its stream with the [`switchover_reason`].

@@ -13,7 +13,7 @@ import { since } from './overview.js';
 
 /** What may go less well than the rest, in a word and a sentence. */
 function risk({ forecast, switchover }) {
-  if (switchover) return ['', 'Switchover', 'The standby takes over. That pauses the VM for longer than a migration.'];
+  if (switchover) return ['', 'Switchover', 'The standby takes over. That may pause the VM for longer than a migration.'];
   if (!forecast) return ['', 'Unknown', ''];
   if (forecast.ending === 'post-copy') return ['warn', 'Post-copy', 'The VM is lost if either node fails before all of its memory has been transferred.'];
   if (forecast.ending === 'time-up') return ['bad', 'Would time out', 'The dirty rate exceeds the link bandwidth.'];

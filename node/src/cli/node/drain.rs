@@ -17,6 +17,7 @@ use godwit_proto::migrate::Terms;
 use godwit_system::size::{Size, bytes};
 
 use super::drain_plan::plan_text;
+use super::drain_switchovers::Switchovers;
 use super::{drain_volumes, prepare_drain};
 use crate::cli::common::find::Purpose;
 use crate::cli::common::session::{LOOK_EVERY, Session};
@@ -200,6 +201,7 @@ impl Drain {
             },
             stop_blocked_seconds: self.stop_blocked,
         };
+        let switchovers = Switchovers::before_drain(session, name);
         let drain = session
             .client
             .drain_node(name, &request)
@@ -247,8 +249,11 @@ impl Drain {
                     "follow it with `godwit node drain {name}`, or add --abort to abort it"
                 );
                 let words = tell_on_interrupt(session, how);
-                follow(session, name, self.wait, self.timeout)?;
+                let followed = follow(session, name, self.wait, self.timeout);
                 drop(words);
+                // Also if another VM has blocked the drain.
+                switchovers.warn(session);
+                followed?;
                 let line = match warn_before_stop(session, name) {
                     false => format!("node {name} is empty"),
                     true => format!("no VMs are running on node {name}"),

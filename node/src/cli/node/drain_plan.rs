@@ -67,7 +67,7 @@ fn step_row(step: &DrainStep) -> Vec<String> {
     let about = |ms: Option<f64>| ms.map_or_else(|| "-".into(), |ms| format!("~{}", span(ms)));
     let risk = match forecast {
         None if step.offline => "none (stopped)".into(),
-        None if step.switchover => "longer downtime (switchover)".into(),
+        None if step.switchover => "switchover: downtime may be longer".into(),
         None => "-".into(),
         Some(one) if one.ending == "post-copy" => "post-copy: temporarily needs both nodes".into(),
         Some(one) if one.ending == "time-up" => "dirty rate exceeds link bandwidth".into(),

@@ -4,6 +4,7 @@ pub(super) mod daemon;
 pub(super) mod dashboard_args;
 pub(super) mod drain;
 mod drain_plan;
+mod drain_switchovers;
 pub(super) mod drain_volumes;
 pub(super) mod group;
 mod prepare_drain;

@@ -233,10 +233,7 @@ fn a_vm_with_a_standby_switches_over_when_its_host_shuts_down() {
         let events = cluster.events_of("db");
         assert!(losses(&events) > earlier, "{result} {events}");
         // This is the reason for a loss if a switchover began and failed.
-        assert!(
-            !events.contains("the VM's host is shutting down"),
-            "{events}"
-        );
+        assert!(!events.contains("was to switch over"), "{events}");
         return;
     }
     let after = cluster.until("the VM has resumed", |cluster| {
