@@ -421,31 +421,26 @@ fn a_drain_waits_for_space_only_while_a_target_shares_blocks() {
 }
 
 #[test]
-fn a_migration_that_ran_out_of_space_blocks_a_drain_only_if_the_space_stays_short() {
-    for (free, blockers) in [(1 << 40, 0), (0, 1)] {
-        let mut cluster = Cluster::new(2);
-        cluster.create_volume(1, &[1]);
-        cluster.create_vm(&[1]);
-        let mut leader = Leader::of(&cluster);
-        cluster.drain(1, false).unwrap();
-        leader
-            .controller
-            .set_space(Some(space(&cluster, &[1 << 40; 2])));
-        leader.run(&mut cluster, 0);
-        let migration = cluster.state().migrations().next().unwrap().id;
+fn a_migration_that_ran_out_of_space_blocks_a_drain_only_after_its_retries() {
+    let mut cluster = Cluster::new(2);
+    cluster.create_volume(1, &[1]);
+    cluster.create_vm(&[1]);
+    let mut leader = Leader::of(&cluster);
+    cluster.drain(1, false).unwrap();
+    for blockers in [0, 0, 1] {
+        let plenty = space(&cluster, &[1 << 40; 2]);
+        leader.controller.set_space(Some(plenty));
+        leader.run(&mut cluster, 60);
+        let running = cluster
+            .state()
+            .migrations()
+            .find(|one| !one.phase.is_finished());
         let error = CodedError::new(ErrorCode::Unschedulable, "no space");
-        cluster
-            .apply(commands::abort(migration, AbortCause::NotOpened, error))
-            .unwrap();
-        let mut blockers_after = |cluster: &mut Cluster, seconds| {
-            leader
-                .controller
-                .set_space(Some(space(cluster, &[free; 2])));
-            leader.run(cluster, seconds);
-            cluster.state().drain_of(node(1)).unwrap().blockers.len()
-        };
-        assert_eq!(blockers_after(&mut cluster, 2), 0);
-        assert_eq!(blockers_after(&mut cluster, 10), blockers);
+        let abort = commands::abort(running.unwrap().id, AbortCause::NotOpened, error);
+        cluster.apply(abort).unwrap();
+        leader.run(&mut cluster, 1);
+        let drain = cluster.state().drain_of(node(1)).unwrap();
+        assert_eq!(drain.blockers.len(), blockers);
     }
 }
 
