@@ -16,7 +16,7 @@ use std::time::Duration;
 use godwit_proto::migrate::Mode;
 use serde::{Serialize, Serializer};
 
-pub use self::disks::{COPY_PARTS, disk_copy_time};
+pub use self::disks::{COPY_PARTS, disk_copy_time, image_copy_time};
 use crate::options::Options;
 use crate::policy::{Decision, MAX_ROUNDS, Policy, Reason, RoundFacts};
 use crate::ports::PAGE_BYTES;
@@ -280,6 +280,8 @@ pub struct Forecast {
     pub from_disk_bytes: u64,
     /// The allocated bytes of the local disks that the target lacks.
     pub disk_bytes: u64,
+    /// Their part of `wire_bytes`.
+    pub disk_wire_bytes: u64,
     /// The part of `total` in which those are copied.
     #[serde(rename = "disk_copy_ms", serialize_with = "as_ms")]
     pub disk_copy: Duration,
@@ -424,6 +426,7 @@ impl Play<'_> {
             again_wire_bytes: self.measured.again.wire_bytes,
             from_disk_bytes: self.from_disk_pages * PAGE_BYTES as u64,
             disk_bytes: 0,
+            disk_wire_bytes: 0,
             disk_copy: Duration::ZERO,
         }
     }

@@ -10,12 +10,12 @@ use std::fmt;
 use godwit_proto::api::{HostUsage, PoolSpace};
 use godwit_proto::cluster::{Guest, Migration, MigrationPhase, SyncState, Volume};
 use godwit_proto::codes::CodedError;
-use godwit_proto::id::{NodeId, PoolId, Revision, VolumeId};
+use godwit_proto::id::{ImageId, NodeId, PoolId, Revision, VolumeId};
 
 use super::filter::Rejection;
 use super::inventory::Inventory;
 use crate::state::{Refusal, State};
-use crate::volumes::close_seed;
+use crate::volumes::{close_seed, image_of};
 
 const MIB: u64 = 1 << 20;
 
@@ -26,6 +26,10 @@ pub struct Space {
     revision: Revision,
     pools: BTreeMap<(NodeId, PoolId), PoolSpace>,
     allocated: BTreeMap<(NodeId, VolumeId), u64>,
+    /// The bytes of the images that each node has.
+    images: BTreeMap<(NodeId, ImageId), u64>,
+    /// The bytes of each volume that equal its image, where they were estimated.
+    image_bytes: BTreeMap<VolumeId, u64>,
     /// The bytes that migrations have yet to write, by node and file system.
     incoming: BTreeMap<(NodeId, u64), u64>,
     /// The new replicas that `incoming` includes.
@@ -172,6 +176,34 @@ impl Space {
         let volumes = space.volumes.iter();
         let volumes = volumes.filter_map(|(id, bytes)| Some(((node, id.parse().ok()?), *bytes)));
         self.allocated.extend(volumes);
+        let images = space.images.iter();
+        let images = images.filter_map(|(id, bytes)| Some(((node, id.parse().ok()?), *bytes)));
+        self.images.extend(images);
+    }
+
+    /// Adds a node's estimates of how many bytes of each volume equal its image.
+    pub fn add_image_bytes(&mut self, estimates: &BTreeMap<String, u64>) {
+        let estimates = estimates.iter();
+        self.image_bytes.extend(
+            estimates.filter_map(|(id, bytes)| Some((id.parse::<VolumeId>().ok()?, *bytes))),
+        );
+    }
+
+    /// The part of [`Space::bytes_to_copy`] that `target` would take from its own copy of an image (REP-25).
+    #[must_use]
+    pub fn bytes_from_images(&self, state: &State, guest: &Guest, target: NodeId) -> u64 {
+        let from_image = |volume: LocalVolume| {
+            let image = image_of(state, state.volume(volume.id)?)?;
+            let pool = self.pools.get(&(target, volume.pool))?;
+            let spare = pool.free_bytes.saturating_sub(pool.reserve_bytes);
+            let is_seeded = spare / 2 > *self.images.get(&(target, image))?
+                && volume.replicas.iter().all(|(node, _)| *node != target);
+            let equal = self.image_bytes.get(&volume.id).filter(|_| is_seeded)?;
+            Some(self.allocated(volume.node, volume.id).min(*equal))
+        };
+        local_volumes(state, guest)
+            .filter_map(from_image)
+            .fold(0, u64::saturating_add)
     }
 
     /// As [`Space::at`], for measurements that are compared with later states.

@@ -39,7 +39,7 @@ pub use handover::{
 pub use prepare::{VolumeError, before_boot, check_length};
 pub use reconcile::{Reconciliation, Unexplained, reconcile};
 pub use replica_files::{ReplicaAction, check_copied_replica, check_replica};
-pub use seeds::{Seed, seeds, shares_blocks, siblings};
+pub use seeds::{Seed, image_of, seeds, shares_blocks, siblings};
 pub(crate) use seeds::{
     close_seed, exposes_seeds, is_needed_as_base, later_versions, relatives, replicas_of,
 };

@@ -201,7 +201,8 @@ fn source_of<'a>(state: &'a State, volume: &Volume) -> Option<&'a Volume> {
 }
 
 /// The image that the volume was created from, or the disk that it is a clone of.
-fn image_of<'a>(state: &'a State, volume: &'a Volume) -> Option<ImageId> {
+#[must_use]
+pub fn image_of<'a>(state: &'a State, volume: &'a Volume) -> Option<ImageId> {
     let ancestors = std::iter::successors(Some(volume), |one| source_of(state, one));
     ancestors
         .take(MAX_ANCESTORS)

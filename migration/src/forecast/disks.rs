@@ -16,6 +16,14 @@ pub fn disk_copy_time(bytes: u64, rate: f64, write_rate: f64) -> Duration {
     seconds(bytes as f64 / (rate - write_rate).max(guaranteed).max(1.0))
 }
 
+/// The time in which a target copies `bytes` from its own image, and compares them with the source's disk (REP-25).
+#[must_use]
+pub fn image_copy_time(bytes: u64) -> Duration {
+    /// An assumption that suits an ordinary SSD, in bytes per second.
+    const RATE: f64 = 400e6;
+    seconds(bytes as f64 / RATE)
+}
+
 impl Forecast {
     /// Adds the copy of the disks, from samples of their allocated pages.
     pub(crate) fn add_disks(&mut self, disks: &Measured) {
@@ -24,6 +32,7 @@ impl Forecast {
             self.link_rate = disks.first.rate * disks.first.wire_bytes;
         }
         self.disk_bytes = disks.pages * PAGE_BYTES as u64;
+        self.disk_wire_bytes = sent;
         self.disk_copy = disks.zero_time + time_of(disks.content_pages, disks.first);
         self.total += self.disk_copy;
         self.wire_bytes = self.wire_bytes.saturating_add(sent);

@@ -144,6 +144,13 @@ pub trait Cluster: Images + super::Backups + super::Notifications {
         node: NodeId,
     ) -> BoxFuture<'_, Result<godwit_proto::api::HostReport, CodedError>>;
 
+    /// Has a node estimate how many bytes of each of its `volumes` still equal their image, by volume ID.
+    fn image_bytes(
+        &self,
+        node: NodeId,
+        volumes: Vec<godwit_proto::id::VolumeId>,
+    ) -> BoxFuture<'_, Result<std::collections::BTreeMap<String, u64>, CodedError>>;
+
     /// Refuses a path from which guests may not use files, according to this node's configuration. Returns whether
     /// it exists on this node.
     fn allows(&self, path: String) -> BoxFuture<'_, Result<bool, CodedError>>;

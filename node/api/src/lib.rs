@@ -38,6 +38,7 @@ mod forecast;
 mod freshness;
 mod https;
 mod idempotency;
+mod image_savings;
 mod images;
 mod lines;
 mod list;

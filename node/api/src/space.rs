@@ -1,6 +1,8 @@
 //! Measures the space in local pools for requests that place migrations.
 
-use godwit_control_plane::scheduler::{Space, has_local_volumes};
+use godwit_control_plane::scheduler::{Space, has_local_volumes, local_volumes};
+use godwit_control_plane::volumes::image_of;
+use godwit_proto::id::{GuestId, NodeId};
 
 use super::find;
 use super::service::Api;
@@ -36,4 +38,35 @@ pub(super) async fn measure(api: &Api, copies_volumes: impl FnOnce(&Scoped<'_>) 
         space.add(node, &usage);
     }
     space
+}
+
+/// Has `node` estimate how much of their images the disks of its VMs still have, or those of `only` one. This reads from the
+/// disks, so it is only for forecasts. Without a response, they count in full.
+pub(super) async fn sample_images(
+    api: &Api,
+    space: &mut Space,
+    node: NodeId,
+    only: Option<GuestId>,
+) {
+    let volumes: Vec<_> = api.look(|state| {
+        let vms = state
+            .guests_on(node)
+            .filter(|vm| only.is_none_or(|id| id == vm.id));
+        let volumes = vms
+            .flat_map(|vm| local_volumes(state, vm))
+            .map(|volume| volume.id);
+        let has_image = |id: &_| {
+            state
+                .volume(*id)
+                .is_some_and(|one| image_of(state, one).is_some())
+        };
+        volumes
+            .filter(|id| state.has_level_5() && state.holds_lease(node) && has_image(id))
+            .collect()
+    });
+    if !volumes.is_empty()
+        && let Ok(estimates) = api.cluster.image_bytes(node, volumes).await
+    {
+        space.add_image_bytes(&estimates);
+    }
 }

@@ -86,6 +86,13 @@ impl Storage {
         for (volume, bytes) in self.image_copies.allocated() {
             space.volumes.entry(volume).or_insert(bytes);
         }
+        for image in self.list_images().unwrap_or_default() {
+            if let Ok(file) = fs::metadata(self.image_path(image)) {
+                space
+                    .images
+                    .insert(image.to_string(), file.blocks() * BLOCK_BYTES);
+            }
+        }
         for pool in space.pools.values_mut() {
             pool.free_bytes += reclaimable[&pool.file_system];
         }

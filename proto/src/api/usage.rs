@@ -151,6 +151,9 @@ pub struct HostSpace {
     pub pools: BTreeMap<String, PoolSpace>,
     /// The bytes allocated to each volume that is on the node or is being copied to it, by id.
     pub volumes: BTreeMap<String, u64>,
+    /// The bytes allocated to each image that the node has, by id. Absent from older releases.
+    #[serde(default)]
+    pub images: BTreeMap<String, u64>,
 }
 
 /// The space in a local pool.

@@ -179,6 +179,9 @@ pub enum PeerRequest {
     /// Receive and retain this copy of a VM's memory, for a prepared drain: [`PeerResponse::Awaiting`]. Requires feature
     /// level 5.
     AwaitMemory(Box<crate::cluster::MemoryCopy>),
+    /// Estimate how many bytes of these volumes still equal their images: [`PeerResponse::Text`] with a JSON object, keyed by
+    /// volume ID. Requires feature level 5.
+    ImageBytes(Vec<VolumeId>),
 }
 
 /// A request about jobs, backups or the content of VMs. The response is a [`PeerResponse::Text`].

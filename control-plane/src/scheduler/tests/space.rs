@@ -59,6 +59,7 @@ fn measured(world: &World, [source, target]: [NodeId; 2], free: u64, copied: u64
             space: Some(HostSpace {
                 pools: [(POOL.to_string(), pool)].into(),
                 volumes: volumes.collect(),
+                ..HostSpace::default()
             }),
             ..HostUsage::default()
         }

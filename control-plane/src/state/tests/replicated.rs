@@ -43,6 +43,7 @@ pub(crate) fn usage(free_bytes: u64, volumes: impl Iterator<Item = (VolumeId, u6
     let space = HostSpace {
         pools: [(pool(1).to_string(), free)].into(),
         volumes: volumes.map(|(id, bytes)| (id.to_string(), bytes)).collect(),
+        ..HostSpace::default()
     };
     HostUsage {
         space: Some(space),

@@ -389,3 +389,20 @@ fn a_plan_says_that_a_disk_may_fit_only_if_it_has_a_sibling() {
     );
     assert_eq!(plan(&cluster), (true, vec![VM]));
 }
+
+#[test]
+fn a_plan_counts_an_image_only_where_the_target_can_start_from_it() {
+    let cluster = with_arrived_sibling();
+    let image = ImageId::from_bytes([1; 16]).to_string();
+    for (has_image, free, expected) in [(true, 999, 60), (false, 999, 0), (true, 150, 0)] {
+        let mut space = Space::default();
+        space.add(node(1), &usage(0, [(volume(1), 500)].into_iter()));
+        let mut target = usage(free, std::iter::empty());
+        let images = &mut target.space.as_mut().unwrap().images;
+        images.extend(has_image.then(|| (image.clone(), 100)));
+        space.add(node(2), &target);
+        space.add_image_bytes(&[(volume(1).to_string(), 60)].into());
+        let found = space.bytes_from_images(cluster.state(), cluster.vm(), node(2));
+        assert_eq!(found, expected, "{has_image} {free}");
+    }
+}

@@ -177,6 +177,7 @@ impl Cluster for ClusterCopy {
         forecast(GuestId, NodeId) -> String;
         restart(NodeId) -> ();
         host_report(NodeId) -> api::HostReport;
+        image_bytes(NodeId, Vec<godwit_proto::id::VolumeId>) -> std::collections::BTreeMap<String, u64>;
         register_ceph(String, api::CephAccess) -> (RbdPool, Vec<String>);
         connect(GuestId, u16) -> Box<dyn Stream>;
         console(GuestId, ConsoleKind) -> Box<dyn Stream>;

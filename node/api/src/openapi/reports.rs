@@ -97,6 +97,12 @@ pub(in super::super) struct Forecast {
     from_disk_bytes: Option<u64>,
     /// Allocated bytes of the local disks that the target lacks. Absent if an older release runs the VM.
     disk_bytes: Option<u64>,
+    /// Their part of `wire_bytes`.
+    #[schemars(default, skip_serializing_if = "Option::is_none")]
+    disk_wire_bytes: Option<u64>,
+    /// An estimate of the part of `disk_bytes` that the target would take from its copy of an image.
+    #[schemars(default, skip_serializing_if = "Option::is_none")]
+    from_image_bytes: Option<u64>,
     /// The part of `total_ms` in which those disks are copied, before memory.
     disk_copy_ms: Option<f64>,
 }

@@ -61,10 +61,11 @@ pub(in super::super) async fn plan(
     // A read of old data must not wait for other nodes.
     let (usage, space) = match query.stale {
         true => (None, Space::default()),
-        false => tokio::join!(
-            api.cluster.host_usage(node),
-            space::for_drain(&api, &name, move_replicas)
-        ),
+        false => tokio::join!(api.cluster.host_usage(node), async {
+            let mut space = space::for_drain(&api, &name, move_replicas).await;
+            space::sample_images(&api, &mut space, node, None).await;
+            space
+        }),
     };
     let guests = usage.map(|usage| usage.guests).unwrap_or_default();
     let status = api.cluster.status();

@@ -1,5 +1,6 @@
 //! Migrations: begin, show, watch, cancel, forecast.
 
+use godwit_control_plane::scheduler::local_volumes;
 use std::time::Duration;
 
 use axum::http::StatusCode;
@@ -27,6 +28,7 @@ use super::super::connection::Connection;
 use super::super::error::ApiError;
 use super::super::extract::{Json, Name, NoBody, NoQuery, Query};
 use super::super::idempotency::Requester;
+use super::super::image_savings;
 use super::super::lines::respond;
 use super::super::progress::{ProgressWatch, after_disks, disk_sample, elapsed_ms};
 use super::super::response::{json, raw_json};
@@ -309,15 +311,22 @@ pub(in super::super) async fn forecast(
     Name(name): Name,
 ) -> Result<Response, ApiError> {
     api.refresh(false).await?;
-    let space = space::for_guest(&api, &name).await;
-    let (guest, target) = api.look(|state| {
+    let mut space = space::for_guest(&api, &name).await;
+    let (guest, source, target) = api.look(|state| {
         let guest = find::guest(state, &name)?;
         movable(guest)?;
         let target = placing::target(state, &space, guest, query.target.as_deref())?;
-        Ok::<_, CodedError>((guest.id, target))
+        let source = local_volumes(state, guest).next().map(|volume| volume.node);
+        Ok::<_, CodedError>((guest.id, source, target))
     })?;
     let forecast = api.cluster.forecast(guest, target).await?;
-    pass_on(forecast, "forecast")
+    if let Some(source) = source {
+        space::sample_images(&api, &mut space, source, Some(guest)).await;
+    }
+    let image_bytes =
+        api.look(|state| Some(space.bytes_from_images(state, state.guest(guest)?, target)));
+    let corrected = image_bytes.and_then(|bytes| image_savings::deduct(&forecast, bytes));
+    pass_on(corrected.unwrap_or(forecast), "forecast")
 }
 
 /// The text comes from another node, so it is checked.

@@ -247,6 +247,7 @@ fn reports_of_migrations_are_in_the_document_as_they_are_written() {
         ending: Ending::TimeUp,
         from_disk_bytes: 1,
         disk_bytes: 1,
+        disk_wire_bytes: 1,
         disk_copy: time,
         converges: true,
         total: time,

@@ -511,6 +511,14 @@ impl Cluster for Fake {
         Box::pin(async { Ok(HostReport::default()) })
     }
 
+    fn image_bytes(
+        &self,
+        _: NodeId,
+        _: Vec<godwit_proto::id::VolumeId>,
+    ) -> BoxFuture<'_, Result<std::collections::BTreeMap<String, u64>, CodedError>> {
+        Box::pin(async { Ok([].into()) })
+    }
+
     fn restart(&self, _: NodeId) -> BoxFuture<'_, Result<(), CodedError>> {
         Box::pin(async { Ok(()) })
     }

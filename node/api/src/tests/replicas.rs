@@ -115,6 +115,7 @@ async fn more_replicas_than_nodes_or_space_are_rejected() {
         *world.fake.space.lock().unwrap() = Some(HostSpace {
             pools: [(PoolId::from_bytes([2; 16]).to_string(), pool)].into(),
             volumes: [(volume.to_string(), 8 << 20)].into(),
+            ..HostSpace::default()
         });
     };
     set_free(8 << 20);

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use godwit_control_plane::plan::{self, Evacuation, Return};
 use godwit_control_plane::scheduler::Space;
 use godwit_control_plane::state::State;
+use godwit_migration::forecast::image_copy_time;
 use godwit_proto::api::{
     Blocker, DrainPlan, DrainStep, DrainVolume, GuestUsage, Restore, ReturnState, Returning,
     Survival, VolumeBlocker,
@@ -42,9 +43,25 @@ pub(in super::super) fn drain_plan(
         let vm = state.guest(one.guest);
         let memory_bytes = vm.map_or(0, |vm| vm.template.memory_bytes);
         let disk_bytes = vm.map_or(0, |vm| space.bytes_to_copy(state, vm, one.target));
+        let image_bytes = vm.map_or(0, |vm| space.bytes_from_images(state, vm, one.target));
         let usage = usage.get(&one.guest.to_string());
         let written = usage.and_then(|usage| usage.dirty_bytes_per_second);
         let disk_writes = usage.and_then(|usage| usage.written_bytes_per_second);
+        let past = past.like(vm.is_some_and(|vm| state.is_prepared_for(vm, one.target)));
+        let forecast = |from_image| {
+            let disks = (
+                disk_bytes.saturating_sub(from_image),
+                disk_writes.unwrap_or(0),
+            );
+            let mut forecast = past.forecast(
+                (one.guest, memory_bytes),
+                disks,
+                (node, one.target),
+                written,
+            )?;
+            forecast.total_ms += image_copy_time(from_image).as_secs_f64() * 1e3;
+            Some(forecast)
+        };
         DrainStep {
             guest: named_guest(state, one.guest),
             memory_bytes,
@@ -52,14 +69,16 @@ pub(in super::super) fn drain_plan(
             switchover: switches_over(one.guest),
             target: named_node(state, one.target),
             reasons: vec![one.reason.clone()],
-            forecast: past
-                .like(vm.is_some_and(|vm| state.is_prepared_for(vm, one.target)))
-                .forecast(
-                    (one.guest, memory_bytes),
-                    (disk_bytes, disk_writes.unwrap_or(0)),
-                    (node, one.target),
-                    written,
-                )
+            forecast: forecast(0)
+                .zip(forecast(image_bytes))
+                // As in the forecast of one VM, the image is never assumed to be slower than the link.
+                .map(|(full, reduced)| {
+                    if reduced.total_ms < full.total_ms {
+                        reduced
+                    } else {
+                        full
+                    }
+                })
                 .filter(|_| !one.offline && !switches_over(one.guest)),
         }
     });

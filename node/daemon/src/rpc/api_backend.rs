@@ -225,6 +225,14 @@ impl Cluster for ApiBackend {
         Box::pin(self.0.vm_requests.host_report(node))
     }
 
+    fn image_bytes(
+        &self,
+        node: NodeId,
+        volumes: Vec<godwit_proto::id::VolumeId>,
+    ) -> BoxFuture<'_, Result<std::collections::BTreeMap<String, u64>, CodedError>> {
+        Box::pin(self.0.vm_requests.image_bytes(node, volumes))
+    }
+
     fn restart(&self, node: NodeId) -> BoxFuture<'_, Result<(), CodedError>> {
         Box::pin(self.0.vm_requests.restart(node))
     }

@@ -115,6 +115,7 @@ impl PeerRpc {
             | PeerRequest::History { .. }
             | PeerRequest::Restart
             | PeerRequest::HostReport
+            | PeerRequest::ImageBytes(_)
             | PeerRequest::Console { .. }
             | PeerRequest::ConsoleSession(_)
             | PeerRequest::Connect { .. }) => return self.guests.answer(request).await,

@@ -99,6 +99,7 @@ impl VmHandlers {
             PeerRequest::NodeUsage => text(self.host_usage().await),
             PeerRequest::History { guest } => text(Some(self.history.of(guest))),
             PeerRequest::HostReport => text(Some(self.host_reporter.report().await?)),
+            PeerRequest::ImageBytes(volumes) => text(self.pools.image_bytes(&volumes).await),
             PeerRequest::Restart => self.restart().await.map(|()| PeerResponse::Done)?,
             PeerRequest::Console { guest, which } => {
                 let stream = self.console(move |guests| guests.console(guest, which));

@@ -13,6 +13,7 @@
 mod console;
 mod forward;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,7 +21,7 @@ use godwit_control_plane::state::State;
 use godwit_proto::api::{GuestUsage, History, HostReport, HostUsage, SerialLog};
 use godwit_proto::cluster::{LeaseState, Owner};
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::id::{Epoch, GuestId, MigrationId, NodeId};
+use godwit_proto::id::{Epoch, GuestId, MigrationId, NodeId, VolumeId};
 use godwit_proto::peer::{Peer, PeerRequest, PeerResponse};
 use godwit_raft::Replica;
 use serde::de::DeserializeOwned;
@@ -178,6 +179,17 @@ impl VmRequests {
         parse_document(self.call(&node, PeerRequest::HostReport, time).await?).map_err(|_| {
             CodedError::new(ErrorCode::PeerProtocol, "the node sent an invalid report")
         })
+    }
+
+    /// Has a node estimate how many bytes of each volume still equal its image.
+    pub(crate) async fn image_bytes(
+        &self,
+        node: NodeId,
+        volumes: Vec<VolumeId>,
+    ) -> Result<BTreeMap<String, u64>, CodedError> {
+        let node = self.replica.with_state(|state| peer_of(state, node))?;
+        let response = self.call(&node, PeerRequest::ImageBytes(volumes), PEER_TIME);
+        parse_document(response.await?).map_err(|_| wrong_answer())
     }
 
     /// Makes a node restart its daemon with the installed binary.

@@ -154,6 +154,7 @@ impl Worker<'_> {
             | PeerRequest::ResetGuest { .. }
             | PeerRequest::Restart
             | PeerRequest::HostReport
+            | PeerRequest::ImageBytes(_)
             | PeerRequest::KeepAuthorityKey(_)
             | PeerRequest::MakeVolume(_)
             | PeerRequest::SettleVolume { .. }

@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use godwit_control_plane::state::State;
-use godwit_control_plane::volumes::is_expendable;
+use godwit_control_plane::volumes::{image_of, is_expendable};
 use godwit_proto::api::{HostSpace, PoolRoom};
 use godwit_proto::cluster::{Pool, PoolKind};
-use godwit_proto::id::{NodeId, PoolId};
+use godwit_proto::id::{NodeId, PoolId, VolumeId};
 use godwit_raft::Replica;
 use godwit_storage::Storage;
 use tokio::task::spawn_blocking;
@@ -20,6 +20,8 @@ use crate::threads::locked;
 const MAX_UNEXPLAINED: usize = 100;
 /// Shorter than the time that other nodes wait for this node's usage.
 const MEASURE_TIMEOUT: Duration = Duration::from_millis(300);
+/// For the samples of all volumes of one request.
+const SAMPLING_TIME: Duration = Duration::from_secs(1);
 
 /// The status of the pools on this node.
 pub(crate) struct Pools {
@@ -36,6 +38,8 @@ pub(crate) struct Pools {
     unexplained: Mutex<Vec<String>>,
     /// Locked during a measurement, so that a file system that hangs blocks only one thread.
     measuring: Arc<tokio::sync::Mutex<()>>,
+    /// The same for samples of volumes, which must not delay a measurement.
+    sampling: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Pools {
@@ -49,6 +53,7 @@ impl Pools {
             unreachable: Mutex::default(),
             unexplained: Mutex::default(),
             measuring: Arc::default(),
+            sampling: Arc::default(),
         })
     }
 
@@ -149,6 +154,40 @@ impl Pools {
             spawn_blocking(measure).await.ok()
         };
         timeout(MEASURE_TIMEOUT, measured).await.ok()?
+    }
+
+    /// Estimates how many bytes of each volume still equal its image. `None` if the disks do not respond in time.
+    pub(crate) async fn image_bytes(&self, volumes: &[VolumeId]) -> Option<BTreeMap<String, u64>> {
+        let candidates: Vec<_> = self.replica.with_state(|state| {
+            let describe = |id: &VolumeId| {
+                let volume = state.volume(*id)?;
+                let pool = state.pool(volume.mirrored()?.on(self.me)?.pool)?;
+                Some((pool.clone(), *id, image_of(state, volume)?))
+            };
+            volumes.iter().filter_map(describe).collect()
+        });
+        let estimated = async {
+            let (sampling, storage) = (
+                self.sampling.clone().lock_owned().await,
+                self.storage.clone(),
+            );
+            let estimate = move || {
+                // The thread holds the lock, because it outlives the timeout.
+                let _sampling = sampling;
+                let turn = SAMPLING_TIME / candidates.len().max(1) as u32;
+                let estimates = candidates.iter().filter_map(|(pool, volume, image)| {
+                    let bytes = storage.estimate_image_bytes(
+                        (pool, *volume),
+                        *image,
+                        Instant::now() + turn,
+                    )?;
+                    Some((volume.to_string(), bytes))
+                });
+                estimates.collect()
+            };
+            spawn_blocking(estimate).await.ok()
+        };
+        timeout(2 * SAMPLING_TIME, estimated).await.ok()?
     }
 
     /// The files in local pools that the log does not explain.

@@ -242,6 +242,10 @@ fn forecast(forecast: &Value) -> String {
             bytes(size)
         ),
     };
+    let from_image = match figure("from_image_bytes") as u64 {
+        0 => String::new(),
+        size => format!("about {} of the disks", bytes(size)),
+    };
     let changed = figure("dirty_rate") * figure("again_wire_bytes");
     let standby = super::standby::forecast(changed, figure("link_rate"));
     let facts = Facts::default()
@@ -254,6 +258,7 @@ fn forecast(forecast: &Value) -> String {
         .add("rounds", figure("rounds").to_string())
         .add("transfer size", bytes(figure("wire_bytes") as u64))
         .add("from disk", from_disk)
+        .add("from image", from_image)
         .add("link rate", rate("link_rate", 1.0))
         .add("dirty rate", rate("dirty_rate", 4096.0))
         .add("standby", standby);

@@ -5,6 +5,7 @@ mod create;
 mod disk_path;
 mod growth;
 mod image_bases;
+mod image_sample;
 mod job_files;
 mod pool_files;
 mod reclaims;

@@ -29,6 +29,18 @@ fn a_disk_from_an_image_is_sent_as_its_difference() {
     // The guest rewrites its first MiB.
     cluster.create_with("g", WRITES, "--disk v");
     cluster.await_flush(0);
+    cluster.until_current_level();
+    let forecast = &cluster.run(0, "vm migrate g --target b --dry-run")["forecast"];
+    let figure = |key: &str| {
+        forecast[key]
+            .as_u64()
+            .unwrap_or_else(|| panic!("{forecast:#}"))
+    };
+    assert!(
+        (14 * MIB..16 * MIB).contains(&figure("from_image_bytes")),
+        "{forecast:#}"
+    );
+    assert!(figure("disk_wire_bytes") < 3 * MIB, "{forecast:#}");
     // All of the disk would take 32 s.
     cluster.run(0, "vm migrate g --target b --bandwidth 512K --timeout 30");
     let receipt = cluster.receipt(0, &items(&cluster.run(0, "migration list"))[0]);

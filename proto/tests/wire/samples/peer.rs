@@ -104,6 +104,7 @@ fn requests() -> Vec<PeerRequest> {
         PeerRequest::KernelTunnel,
         PeerRequest::WasRecovered,
         PeerRequest::HostReport,
+        PeerRequest::ImageBytes(vec![godwit_proto::id::VolumeId::from_bytes([6; 16])]),
         PeerRequest::AwaitMemory(Box::new(godwit_proto::cluster::MemoryCopy {
             guest: godwit_proto::id::GuestId::from_bytes([3; 16]),
             epoch: godwit_proto::id::Epoch::new(4),
@@ -196,6 +197,7 @@ fn request_name(request: &PeerRequest) -> &'static str {
         PeerRequest::History { .. } => "history",
         PeerRequest::Restart => "restart",
         PeerRequest::HostReport => "host-report",
+        PeerRequest::ImageBytes(_) => "image-bytes",
         PeerRequest::AwaitMemory(_) => "await-memory",
         PeerRequest::Data(data) if matches!(**data, DataRequest::Audit(_)) => "audit",
         PeerRequest::Data(data) if matches!(**data, DataRequest::Clone(_)) => "clone",

@@ -227,7 +227,7 @@ fn join_request(secret: [u8; 16]) -> JoinRequest {
 }
 
 /// The requests, and the outcome for each sender, in the order of [`ALL`].
-const TABLE: [(&str, &str); 60] = [
+const TABLE: [(&str, &str); 61] = [
     ("join", "xxxxx-+d"),
     ("raft append", "+vvmm-nv"),
     ("raft vote", "+vvmm-nv"),
@@ -254,6 +254,7 @@ const TABLE: [(&str, &str); 60] = [
     ("history", "+++mm-n+"),
     ("restart", "+++mm-nd"),
     ("host-report", "+++mm-nd"),
+    ("image-bytes", "+++mm-nd"),
     ("console", "+++mm-nd"),
     ("console-session", "+++mm-nd"),
     ("connect", "+++mm-nd"),
@@ -405,6 +406,7 @@ fn request(
         "history" => PeerRequest::History { guest: None },
         "restart" => PeerRequest::Restart,
         "host-report" => PeerRequest::HostReport,
+        "image-bytes" => PeerRequest::ImageBytes(Vec::new()),
         "connect" => PeerRequest::Connect { guest, port: 22 },
         "console-session" => PeerRequest::ConsoleSession(Box::new((
             guest,

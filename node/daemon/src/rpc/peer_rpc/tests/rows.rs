@@ -30,6 +30,7 @@ pub(super) fn names(request: &PeerRequest) -> &'static [&'static str] {
         PeerRequest::History { .. } => &["history"],
         PeerRequest::Restart => &["restart"],
         PeerRequest::HostReport => &["host-report"],
+        PeerRequest::ImageBytes(_) => &["image-bytes"],
         PeerRequest::Console { .. } => &["console"],
         PeerRequest::ConsoleSession(_) => &["console-session"],
         PeerRequest::Connect { .. } => &["connect"],
