@@ -57,7 +57,7 @@ pub struct BenchGuest {
     pub huge_pages: Option<&'static str>,
     /// A raw disk.
     pub disk: Option<PathBuf>,
-    /// The initial RAM disk of Linux.
+    /// The initrd of Linux.
     pub initrd: Option<PathBuf>,
     /// Whether its CPU is emulated.
     pub is_emulated: bool,

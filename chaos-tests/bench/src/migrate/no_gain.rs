@@ -75,7 +75,7 @@ pub(super) fn evict(path: &Path) -> Result<(), BenchError> {
     evicted.map_err(failed("drop the guest's disk from the cache"))
 }
 
-/// A control group whose reads from one disk are limited.
+/// A cgroup whose reads from one disk are limited.
 struct ReadLimit(PathBuf);
 
 impl ReadLimit {

@@ -26,7 +26,7 @@ const QUIET: Duration = Duration::from_millis(300);
 pub(super) enum Mover<'a> {
     /// Godwit, with its defaults.
     Godwit,
-    /// An earlier build of Godwit.
+    /// The Godwit that `--baseline` names.
     Earlier(&'a Path),
     /// QEMU as it is set.
     Qemu(&'a Peer, Tuning),
