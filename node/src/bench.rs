@@ -13,6 +13,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use godwit_migration::report::{Outcome, Receipt};
+use godwit_migration::transport::CloseCode;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::guest::{GuestSpec, HugePages};
 use godwit_proto::migrate::Mode;
@@ -114,7 +115,7 @@ fn move_one(
         loop {
             match machine.migrate(request) {
                 // The target was not reached: it may still be destroying the last guest.
-                Err(_) if again && tries < TRIES => {
+                Err(error) if (again || is_token_in_use(&error)) && tries < TRIES => {
                     tries += 1;
                     thread::sleep(TRY_PAUSE);
                 }
@@ -134,6 +135,11 @@ fn move_one(
             Err(CodedError::new(code, text))
         }
     }
+}
+
+/// Whether the target has yet to finish with the last guest of an earlier command. A wrong token has the same error code.
+fn is_token_in_use(error: &CodedError) -> bool {
+    error.message.contains(&CloseCode::TokenUsed.to_string())
 }
 
 /// Runs the guest until it has written all its memory once, and for a while longer.
