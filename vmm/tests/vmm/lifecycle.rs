@@ -25,18 +25,22 @@ fn the_built_in_guest_beats() {
 
 #[test]
 fn the_idle_guest_wakes_only_for_its_heartbeats_unless_it_has_a_tick() {
-    // The ticks of ten heartbeats, and their smallest gap, which a busy host is least likely to inflate.
+    // The ticks of ten heartbeats, and their gaps in rising order.
     let measure = |cmdline| {
         let mut guest = Running::start(&spec(cmdline));
         let lines: Vec<_> = (0..11).map(|_| guest.line("heartbeat ")).collect();
         let gaps = lines[2..].iter().map(|line| field(line, "gap_max_ns"));
-        (field(&lines[10], "ticks"), gaps.min().unwrap())
+        let mut gaps: Vec<_> = gaps.collect();
+        gaps.sort_unstable();
+        (field(&lines[10], "ticks"), gaps)
     };
-    let (ticks, gap_ns) = measure("heartbeat=50");
+    let (ticks, gaps) = measure("heartbeat=50");
     assert!(ticks <= 60, "{ticks} ticks");
-    assert!(gap_ns < 25_000_000, "sleep counts as a gap: {gap_ns} ns");
-    let (_, gap_ns) = measure("heartbeat=50 tick=20000");
-    assert!(gap_ns > 2_000_000, "{gap_ns} ns");
+    // A busy host is least likely to inflate the smallest.
+    assert!(gaps[0] < 25_000_000, "sleep counts as a gap: {gaps:?} ns");
+    // Not the smallest: a heartbeat that is nearly a period late is followed by the next without any sleep.
+    let (_, gaps) = measure("heartbeat=50 tick=20000");
+    assert!(gaps[gaps.len() / 2] > 2_000_000, "{gaps:?} ns");
 }
 
 #[test]
