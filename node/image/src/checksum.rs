@@ -60,44 +60,12 @@ impl Checksum {
     }
 }
 
-/// The digest of `file_name` in a checksum file, in lower case. The file has the GNU format (`DIGEST *NAME`) or the BSD
-/// format (`SHA256 (NAME) = DIGEST`), or is only a digest.
-#[must_use]
-pub fn published_digest(text: &str, file_name: &str) -> Option<(Checksum, String)> {
-    let parse = |digest: &str| Some((Checksum::kind_of(digest)?, digest.trim().to_lowercase()));
-    let of_line = |line: &str| {
-        let (name, digest) = match line.trim().split_once(' ')? {
-            ("SHA256" | "SHA512", rest) => rest.strip_prefix('(')?.split_once(") = ")?,
-            (digest, rest) => (rest.trim_start_matches([' ', '*']), digest),
-        };
-        parse(digest).filter(|_| name.trim_start_matches("./") == file_name)
-    };
-    parse(text).or_else(|| text.lines().find_map(of_line))
-}
-
 #[cfg(test)]
 mod tests {
     use std::io::Write;
     use std::ops::ControlFlow;
 
     use super::*;
-
-    #[test]
-    fn a_checksum_file_yields_the_digest_of_exactly_the_named_file() {
-        let (right, wrong) = ("ab".repeat(32), "cd".repeat(32));
-        for text in [
-            format!("{wrong}  a.img.xz\n{wrong}  beta.img\n{right}  a.img\n"),
-            format!("{} *./a.img\r\n", right.to_uppercase()),
-            format!("# a.img: 5 bytes\nMD5 (a.img) = 00\nSHA256 (a.img) = {right}\n"),
-        ] {
-            assert_eq!(
-                published_digest(&text, "a.img"),
-                Some((Checksum::Sha256, right.clone()))
-            );
-            assert_eq!(published_digest(&text, "img"), None);
-        }
-        assert_eq!(published_digest("../../x  a.img", "a.img"), None);
-    }
 
     #[test]
     fn digests_are_those_of_sha256sum_and_sha512sum() {

@@ -16,6 +16,7 @@
 #![forbid(unsafe_code)]
 
 pub mod checksum;
+pub mod checksum_file;
 pub mod clone;
 mod completeness;
 pub mod convert;

@@ -59,12 +59,13 @@ impl Download {
         self.url.origin().ascii_serialization() + self.url.path()
     }
 
-    pub(super) fn file_name(&self) -> &str {
-        self.url.path().rsplit('/').next().unwrap_or_default()
+    /// The URL's path, with its escapes.
+    pub(super) fn path(&self) -> &str {
+        self.url.path()
     }
 
-    /// Downloads a small text file.
-    pub(super) fn text(&self, progress: Progress<'_>) -> Result<String, CodedError> {
+    /// Downloads a small text file, in whatever encoding it has.
+    pub(super) fn text(&self, progress: Progress<'_>) -> Result<Vec<u8>, CodedError> {
         let mut text = Vec::new();
         retry(&|| 0, &mut || {
             progress(0, None)?;
@@ -78,7 +79,7 @@ impl Download {
                 .map(drop)
                 .map_err(|error| self.interrupted(&error.to_string()))
         })?;
-        Ok(String::from_utf8_lossy(&text).into_owned())
+        Ok(text)
     }
 
     /// Appends what `file` lacks. The caller verifies the result, so the server's claims about ranges are not trusted.

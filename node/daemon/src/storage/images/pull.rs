@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use data_encoding::HEXLOWER;
 use godwit_api::{Pull, StoredImage};
-use godwit_image::checksum::{Checksum, published_digest};
+use godwit_image::checksum::Checksum;
+use godwit_image::checksum_file::published_digest;
 use godwit_image::jailed::{self, Rejection};
 use godwit_image::{ImageError, Source, inspect_system};
 use godwit_proto::api::{Provisioning, PullPhase};
@@ -74,7 +75,7 @@ impl Images {
                 "check the URL or the image mirror",
             )
         })?;
-        let (kind, expected) = expected_digest(pull, remote.file_name())?;
+        let (kind, expected) = expected_digest(pull, remote.path())?;
         let download = loop {
             report_download(pull, 0, None)?;
             match self
@@ -178,19 +179,16 @@ impl Images {
     }
 }
 
-fn expected_digest(pull: &Pull, file_name: &str) -> Result<(Checksum, String), CodedError> {
+fn expected_digest(pull: &Pull, path: &str) -> Result<(Checksum, String), CodedError> {
     const FIX: &str =
         "specify a SHA-256 or SHA-512 digest, or the URL of a checksum file that lists the image";
     let Some(list) = Download::new(&pull.checksum) else {
-        let digest = pull
-            .checksum
-            .trim_start_matches("sha256:")
-            .trim_start_matches("sha512:");
-        return published_digest(digest, file_name)
+        return published_digest(pull.checksum.as_bytes(), path)
             .ok_or_else(|| invalid("the checksum is invalid", FIX));
     };
     let text = list.text(&|done, total| report_download(pull, done, total))?;
-    published_digest(&text, file_name).ok_or_else(|| {
+    published_digest(&text, path).ok_or_else(|| {
+        let file_name = path.rsplit('/').next().unwrap_or_default();
         invalid(
             &format!("{} has no checksum for {file_name}", list.location()),
             FIX,

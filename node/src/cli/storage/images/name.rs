@@ -1,6 +1,7 @@
 //! The name of an image from the name of its file.
 
 use godwit_proto::cluster::limits::MAX_NAME_BYTES;
+use percent_encoding::percent_decode_str;
 
 /// Ends of file names that say how a disk is written, not which one it is.
 const ENDS: [&str; 20] = [
@@ -16,8 +17,10 @@ const MAX_VERSION: usize = 6;
 /// `debian-13-genericcloud-amd64.qcow2`, else what an image's name can keep of it. `None` if that is nothing.
 pub(super) fn name_of(path: &str) -> Option<String> {
     let path = match path.split_once("://") {
-        Some((_, rest)) => rest.split(['?', '#']).next().unwrap_or(rest),
-        None => path,
+        Some((_, rest)) => {
+            percent_decode_str(rest.split(['?', '#']).next().unwrap_or(rest)).decode_utf8_lossy()
+        }
+        None => path.into(),
     };
     let mut stem = path.rsplit('/').next()?.to_lowercase();
     while let Some(end) = ENDS.iter().find(|end| stem.ends_with(*end)) {
@@ -75,6 +78,7 @@ mod tests {
             ),
             ("backup-20240211.raw", "backup-20240211"),
             ("My Disk (1).vmdk", "my-disk-1"),
+            ("https://cloud.example/My%20Disk.vmdk", "my-disk"),
         ] {
             let found = name_of(path).unwrap();
             assert_eq!(found, name, "{path}");
