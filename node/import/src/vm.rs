@@ -4,6 +4,7 @@ use std::str::FromStr;
 
 use crate::attachment::{Bus, Interface};
 use crate::error::ImportError;
+use crate::setting::Setting;
 
 /// The longest text of a loss, in characters.
 const MAX_LOSS_CHARS: usize = 240;
@@ -47,6 +48,8 @@ pub struct Vm {
     pub guest_agent: bool,
     /// Whether the VM has a watchdog.
     pub watchdog: bool,
+    /// Other settings that have a counterpart.
+    pub settings: Vec<Setting>,
     /// What cannot be carried over.
     pub losses: Vec<Loss>,
 }
@@ -213,6 +216,7 @@ impl Vm {
             nics: Vec::new(),
             guest_agent: false,
             watchdog: false,
+            settings: Vec::new(),
             losses: Vec::new(),
         }
     }
@@ -280,6 +284,7 @@ impl Vm {
         if let Some(pair) = ids.windows(2).find(|pair| pair[0] == pair[1]) {
             return invalid(&format!("two devices are named {:?}", pair[0]));
         }
+        self.combine_limits();
         let mut seen = std::collections::HashSet::new();
         self.losses
             .retain(|loss| seen.insert((loss.item.clone(), loss.detail.clone())));

@@ -1,6 +1,7 @@
 //! The `devices` element of a libvirt domain.
 
 use super::topology::{Topology, target_index};
+use super::tuning;
 use crate::error::ImportError;
 use crate::text;
 use crate::vm::{Disk, DiskFormat, Location, Nic, Vm};
@@ -73,6 +74,7 @@ pub(super) fn parse(
             "parallel" | "smartcard" | "iommu" | "vsock" | "lease" | "crypto" | "pstore" => {
                 vm.minor(label, "no such device");
             }
+            "memballoon" if device.keyword("model") == "none" => vm.set(label, "balloon", "off"),
             // Godwit provides its own buses, input devices, entropy source, balloon and panic device.
             "emulator" | "controller" | "input" | "rng" | "memballoon" | "panic" | "sound"
             | "audio" => {}
@@ -198,7 +200,8 @@ fn disk(vm: &mut Vm, device: Element<'_>) -> Result<Option<Disk>, ImportError> {
                 vm.major(&item, "the disk gets 512-byte sectors");
             }
             "blockio" | "geometry" => vm.minor(&item, "the disk gets the default geometry"),
-            "iotune" => vm.minor(&item, "I/O limits; see `godwit vm set --help`"),
+            "iotune" if disk.cdrom => vm.minor(&item, "I/O limits of a CD-ROM"),
+            "iotune" => tuning::disk(vm, &item, child),
             "driver" | "source" | "target" | "boot" | "readonly" | "shareable" | "address"
             | "alias" | "backingstore" | "auth" => {}
             _ => vm.unknown(&item),
@@ -225,6 +228,18 @@ fn interface(
     let network = names.find_map(|name| source?.attribute(name));
     let mut network = network.unwrap_or(&kind).to_owned();
     let mut mac = None;
+    if let Some(group) = source.and_then(|source| source.attribute("portgroup")) {
+        let detail = format!(
+            "the port group {group:?}, which may select a VLAN; choose its network with --net {id}=NETWORK"
+        );
+        vm.minor(&format!("{id}/portgroup"), &detail);
+    }
+    if text::is_on(&device.keyword("trustGuestRxFilters")) {
+        vm.minor(
+            &format!("{id}/trustGuestRxFilters"),
+            "anti-spoofing is on; see `godwit vm set --nic`",
+        );
+    }
     if device.child("model").is_none() {
         vm.change_nic_model(&id, "rtl8139");
     }
@@ -246,7 +261,7 @@ fn interface(
                 vm.major(&item, "the disconnected NIC becomes connected");
             }
             "filterref" => vm.minor(&item, "the host's firewall rules for the NIC"),
-            "bandwidth" => vm.minor(&item, "rate limits; see `godwit vm set --help`"),
+            "bandwidth" => tuning::nic(vm, &item, child),
             "boot" => vm.minor(&item, "network boot"),
             "mtu" => vm.minor(&item, "the NIC gets the MTU of its network"),
             "source" | "target" | "address" | "acpi" | "alias" | "driver" | "link" => {}

@@ -2,6 +2,7 @@
 
 mod devices;
 mod topology;
+mod tuning;
 
 use crate::error::ImportError;
 use crate::text::{self, is_on};
@@ -52,10 +53,7 @@ pub(crate) fn parse(domain: Element<'_>) -> Result<Vm, ImportError> {
                     vm.minor(label, &names.join(", "));
                 }
             }
-            "cpu" => vm.minor(
-                label,
-                "CPU model and topology; the VM gets the cluster's model",
-            ),
+            "cpu" => tuning::cpu(&mut vm, element),
             "clock" => clock(&mut vm, element),
             "on_poweroff" if element.text().eq_ignore_ascii_case("destroy") => {}
             "on_reboot" if element.text().eq_ignore_ascii_case("restart") => {}
@@ -69,10 +67,14 @@ pub(crate) fn parse(domain: Element<'_>) -> Result<Vm, ImportError> {
             {
                 vm.minor(label, "the guest cannot suspend");
             }
-            "title" | "description" => vm.minor(label, "VMs have no description"),
-            "maxmemory" | "vcpus" => vm.minor(label, "hot plug limits; see `godwit vm set --help`"),
-            "cputune" | "memtune" | "blkiotune" | "numatune" | "memorybacking" | "iothreads"
-            | "iothreadids" => vm.minor(label, "host tuning; see `godwit vm set --help`"),
+            "title" | "description" => vm.describe(&element.text()),
+            "maxmemory" => vm.set(label, "max-memory", bytes(element, &element.text())?),
+            "vcpus" => vm.minor(label, "the state of individual vCPUs"),
+            "cputune" => tuning::cpu_time(&mut vm, element),
+            "memorybacking" => tuning::memory_backing(&mut vm, element),
+            "memtune" | "blkiotune" | "numatune" | "iothreads" | "iothreadids" => {
+                vm.minor(label, "host tuning");
+            }
             "sysinfo" => vm.minor(label, "SMBIOS strings and firmware configuration"),
             "genid" => vm.minor(label, "the VM generation ID is not kept"),
             "launchsecurity" => vm.major(label, "guest memory is not encrypted"),
@@ -102,7 +104,7 @@ fn vcpus(vm: &mut Vm, domain: Element<'_>) -> Result<(), ImportError> {
     if let Some(element) = domain.child("vcpu") {
         vm.vcpus = count(element.attribute("current").unwrap_or(&maximum))?;
         if vm.vcpus != count(&maximum)? {
-            vm.minor("vcpu", "the maximum count; see `godwit vm set --max-vcpus`");
+            vm.set("vcpu", "max-vcpus", &maximum);
         }
         if element.attribute("cpuset").is_some() {
             vm.minor("vcpu", "CPU pinning");
@@ -129,9 +131,11 @@ fn memory(vm: &mut Vm, domain: Element<'_>) -> Result<(), ImportError> {
     if let Some(current) = domain.child("currentMemory")
         && bytes(current, &current.text())?.saturating_add(1 << 20) <= vm.memory_bytes
     {
+        let size = bytes(current, &current.text())?.next_multiple_of(1 << 20);
+        vm.set(current.label(), "min-memory", size);
         vm.minor(
             current.label(),
-            "the VM gets its maximum memory; see `godwit vm set --min-memory`",
+            "the VM gets its maximum memory, unless its node runs short",
         );
     }
     Ok(())

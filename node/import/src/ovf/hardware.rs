@@ -83,6 +83,14 @@ fn item(
     let subtype = item.subtype();
     let name = item.field("ElementName").or(item.field("Caption"));
     let name = name.unwrap_or_else(|| format!("item {}", field("InstanceID")));
+    for share in ["Limit", "Reservation", "Weight"] {
+        if field(share).parse::<u64>().is_ok_and(|amount| amount > 0) {
+            vm.minor(
+                &format!("{name}/{share}"),
+                "resource allocation; see `godwit vm set --help`",
+            );
+        }
+    }
     match text::number("ResourceType", &field("ResourceType"))? {
         PROCESSOR => vm.vcpus = text::number("number of vCPUs", &field("VirtualQuantity"))?,
         MEMORY => {

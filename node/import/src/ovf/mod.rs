@@ -43,7 +43,10 @@ pub(crate) fn parse(envelope: Element<'_>) -> Result<Vm, ImportError> {
                 let detail = "the guest does not receive its OVF properties, such as addresses and passwords";
                 vm.major(label, detail);
             }
-            "productsection" | "annotationsection" => vm.minor(label, "VMs have no description"),
+            "productsection" => vm.minor(label, "the product's name, vendor and version"),
+            "annotationsection" => {
+                vm.describe(&element.child_text("Annotation").unwrap_or_default());
+            }
             "eulasection" => vm.minor(label, "license terms; read them in the OVF"),
             "deploymentoptionsection" => vm.minor(
                 label,

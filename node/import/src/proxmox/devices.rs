@@ -34,7 +34,7 @@ pub(super) fn disk(
         _ => Bus::Scsi,
     };
     disk.position = vec![index(id)];
-    for (key, _) in &properties.0 {
+    for (key, value) in &properties.0 {
         let item = format!("{id}/{key}");
         match &**key {
             "snapshot" if properties.is_on(key) => {
@@ -46,11 +46,14 @@ pub(super) fn disk(
             "serial" | "wwn" | "model" | "vendor" | "product" => {
                 vm.minor(&item, "the disk's name in /dev/disk/by-id changes");
             }
+            "mbps" if !disk.cdrom => vm.limit(&item, "disk-limit", value, 1 << 20),
+            "bps" if !disk.cdrom => vm.limit(&item, "disk-limit", value, 1),
+            "iops" if !disk.cdrom => vm.limit(&item, "disk-iops", value, 1),
             key if ["mbps", "iops", "bps"]
                 .iter()
                 .any(|unit| key.starts_with(unit)) =>
             {
-                vm.minor(&item, "I/O limits; see `godwit vm set --help`");
+                vm.minor(&item, Vm::OTHER_IO_LIMIT);
             }
             // Read above, or how the source host accessed the disk.
             "file" | "volume" | "format" | "media" | "ro" | "size" | "snapshot" | "cache"
@@ -128,10 +131,14 @@ pub(super) fn nic(
                 vm.major(&item, "the disconnected NIC becomes connected");
             }
             "firewall" if is_on(value) => vm.minor(&item, "the host's firewall rules for the NIC"),
-            "rate" => vm.minor(&item, "rate limits; see `godwit vm set --help`"),
+            "rate" => vm.limit(&item, "net-limit", value, 1 << 20),
             "mtu" => vm.minor(&item, "the NIC gets the MTU of its network"),
             "trunks" => vm.minor(&item, "no VLAN filtering"),
-            "bridge" | "queues" | "link_down" | "firewall" => {}
+            "queues" => vm.minor(
+                &item,
+                "the NIC gets a queue for each vCPU; see `godwit vm set --queues`",
+            ),
+            "bridge" | "link_down" | "firewall" => {}
             _ => vm.unknown(&item),
         }
     }

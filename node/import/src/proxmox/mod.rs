@@ -1,6 +1,7 @@
 //! Proxmox VE's VM configuration, as a file or as the output of `qm config` (qm.conf(5)).
 
 mod devices;
+mod options;
 
 use std::collections::BTreeMap;
 
@@ -60,6 +61,10 @@ pub(crate) fn parse(text: &str) -> Result<Vm, ImportError> {
         Some(_) => count("vcpus")?,
         None => count("cores")?.saturating_mul(count("sockets")?),
     };
+    let maximum = count("cores")?.saturating_mul(count("sockets")?);
+    if maximum > vm.vcpus {
+        vm.set("cores", "max-vcpus", maximum);
+    }
     let memory = value("memory").and_then(|all| Properties::new(all, "current").value("current"));
     let memory = memory.map_or(Ok(DEFAULT_MEMORY), |size| text::number("memory size", size))?;
     vm.set_memory(memory, 1 << 20)?;
@@ -92,8 +97,11 @@ fn current_settings<'a>(vm: &mut Vm, text: &'a str) -> Result<Settings<'a>, Impo
         if line.is_empty() {
             continue;
         }
-        if line.starts_with('#') {
-            vm.minor("description", "VMs have no description");
+        if let Some(comment) = line.strip_prefix('#') {
+            // A section's comment describes its snapshot.
+            if section.is_none() {
+                options::describe(vm, comment);
+            }
         } else if let Some(name) = line
             .strip_prefix('[')
             .and_then(|rest| rest.strip_suffix(']'))
@@ -198,23 +206,14 @@ fn setting(
             vm.major(key, &detail);
         }
         "unused" => vm.minor(key, &format!("detached volume, not copied: {value}")),
-        "cpu" => vm.minor(key, "CPU model; the VM gets the cluster's model"),
-        "balloon" | "numa" | "onboot" | "protection" | "template" if word == "0" => {}
-        "balloon" | "shares" => vm.minor(
-            key,
-            "the VM gets its maximum memory; see `godwit vm set --min-memory`",
-        ),
+        "numa" | "onboot" | "template" if word == "0" => {}
         "localtime" => vm.local_rtc = Some(is_on(value)),
         "startdate" => vm.minor(key, "the RTC starts with the node's time"),
-        "hotplug" => vm.minor(key, "hot plug options; see `godwit vm set --help`"),
-        "numa" | "cpulimit" | "cpuunits" | "affinity" | "hugepages" | "keephugepages" => {
-            vm.minor(key, "host tuning; see `godwit vm set --help`");
-        }
-        "onboot" | "startup" | "protection" | "template" | "hookscript" | "tags"
-        | "migrate_downtime" | "migrate_speed" => {
+        "numa" | "shares" | "affinity" | "keephugepages" => vm.minor(key, "host tuning"),
+        "onboot" => vm.minor(key, "the VM starts with its node if it was running before"),
+        "template" | "hookscript" | "migrate_downtime" | "migrate_speed" => {
             vm.minor(key, &format!("setting of the Proxmox host: {value}"));
         }
-        "description" => vm.minor(key, "VMs have no description"),
         "vga" | "spice_enhancements" | "keyboard" => vm.change_display(key),
         "audio" => vm.minor(key, "no sound device"),
         "vmgenid" => vm.minor(key, "the VM generation ID is not kept"),
@@ -231,7 +230,7 @@ fn setting(
         // Proxmox's bookkeeping, and hardware of which Godwit provides its own.
         "digest" | "meta" | "parent" | "arch" | "machine" | "scsihw" | "tablet" | "rng" | "kvm"
         | "acpi" => {}
-        _ => vm.unknown(key),
+        _ => options::parse(vm, key, value),
     }
     Ok(())
 }

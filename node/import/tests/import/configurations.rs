@@ -161,7 +161,10 @@ fn encodings_and_line_ends_make_no_difference() {
         }
     }
     let latin1 = [b"# B\xfccher\n", PROXMOX.as_bytes()].concat();
-    assert_eq!(parse(latin1).unwrap(), parse(PROXMOX).unwrap());
+    assert_eq!(
+        parse(latin1).unwrap(),
+        parse(format!("# Bücher\n{PROXMOX}")).unwrap()
+    );
 }
 
 #[test]
@@ -182,7 +185,7 @@ fn comments_and_letter_case_make_no_difference() {
         parse(WEB).unwrap()
     );
     let edited = PROXMOX
-        .replace("bios: ovmf", "# comment\nBIOS : OVMF")
+        .replace("bios: ovmf", "#\nBIOS : OVMF")
         .replace("scsi0", "SCSI0")
         .replace("virtio=", "VirtIO=")
         .replace("media=cdrom", "Media=CDROM");
@@ -264,4 +267,78 @@ fn a_setting_that_is_not_used_is_named() {
         let vm = parse(text).unwrap();
         assert!(losses(&vm, false).contains(&item), "{item}");
     }
+}
+
+fn settings(vm: &Vm) -> Vec<String> {
+    let settings = vm.settings.iter();
+    let mut settings = Vec::from_iter(settings.map(|one| format!("{} {}", one.option, one.value)));
+    settings.sort();
+    settings
+}
+
+#[test]
+fn proxmox_settings_with_a_counterpart_are_kept() {
+    let vm = parse(
+        "#Mail%3A ask%0A\n#Joan\nmemory: 1024\nballoon: 512\ncores: 4\nvcpus: 2\ncpu: host,flags=+aes\ncpulimit: 1.5\n\
+         cpuunits: 200\nprotection: 1\ntags: prod;mail\nstartup: order=2,up=9,down=90\nhotplug: 0\n\
+         scsi0: local:a,mbps=1.5,iops=100\nscsi1: local:b,mbps=2,iops_rd=5\nnet0: virtio=02:00:00:00:00:01,rate=10\n[old]\n#Snapshot",
+    );
+    let vm = vm.unwrap();
+    let expected = [
+        "cpu host",
+        "cpu-limit 1.5",
+        "cpu-weight 200",
+        "description Mail: ask Joan",
+        "disk-limit 3670016",
+        "hot-plug off",
+        "label tag-mail=true",
+        "label tag-prod=true",
+        "max-vcpus 4",
+        "min-memory 512M",
+        "net-limit 10485760",
+        "protect on",
+        "start-priority 253",
+        "stop-grace 90",
+    ];
+    assert_eq!(settings(&vm), expected);
+    let lost = [
+        "[old]",
+        "cpu/flags",
+        "scsi1/iops_rd",
+        "startup/up",
+        "scsi0/mbps",
+        "scsi0/iops",
+    ];
+    assert_eq!(losses(&vm, false), lost);
+}
+
+#[test]
+fn libvirt_and_ovf_settings_with_a_counterpart_are_kept() {
+    let more = "<title>Web</title><description>Ask\n Joan</description><maxMemory unit='G'>8</maxMemory>\
+        <cpu mode='host-passthrough'/><cputune><quota>50000</quota></cputune><memoryBacking><hugepages/></memoryBacking><devices>";
+    let nic = "<source network='lan' portgroup='office'/><bandwidth><inbound average='100'/><outbound average='100'/></bandwidth>";
+    let text = WEB
+        .replace("<devices>", more)
+        .replace("<source bridge=\"br0\"/>", nic);
+    let vm = parse(text.replace(
+        "</disk>",
+        "<iotune><total_iops_sec>500</total_iops_sec></iotune></disk>",
+    ))
+    .unwrap();
+    let expected = [
+        "cpu host",
+        "cpu-limit 1",
+        "description Web Ask Joan",
+        "disk-iops 500",
+        "huge-pages 2m",
+        "max-memory 8589934592",
+        "net-limit 102400",
+    ];
+    assert_eq!(settings(&vm), expected);
+    assert!(losses(&vm, false).contains(&"net0/portgroup"));
+
+    let note =
+        "<AnnotationSection><Annotation>Appliance</Annotation></AnnotationSection></VirtualSystem>";
+    let vm = parse(VIRTUALBOX.replace("</VirtualSystem>", note)).unwrap();
+    assert_eq!(settings(&vm), ["description Appliance"]);
 }

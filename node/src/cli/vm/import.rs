@@ -5,6 +5,7 @@ mod hardware;
 mod networks;
 mod plan;
 mod report;
+mod settings;
 mod source;
 mod target;
 
@@ -40,7 +41,7 @@ Examples:
 /// Import a VM from libvirt, Proxmox, or an OVA or OVF
 ///
 /// Copies the disks to new volumes and creates a stopped VM with the same vCPUs, memory, MAC addresses, interface and disk
-/// names, UUID, firmware, UEFI variables and TPM. The source is never changed, and its VM must be shut down.
+/// names, UUID, firmware, UEFI variables, TPM, description and limits. The source is never changed, and its VM must be shut down.
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub(super) struct Import {
@@ -135,8 +136,13 @@ impl Import {
         let mut copier = Copier::new(session, &plan.request.name, &target, signals);
         let created = copier.create_vm(self, &plan);
         let created = created.map_err(|error| copier.roll_back(&plan, error))?;
-        let created: Written<Value> = parse(created)?;
+        let mut created: Written<Value> = parse(created)?;
         let name = plan.request.name.clone();
+        if plan.settings.get("delete_protection").is_some() {
+            let protected = session.change(session.client.set_delete_protection(&created.id, true));
+            let failed = format!("VM {name} was imported but not protected");
+            created = parse(protected.map_err(|error| error.causing(failed))?)?;
+        }
         // This unlocks the source.
         drop(plan);
         exit_on_signal(signals, session.output, name.clone());

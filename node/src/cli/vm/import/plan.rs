@@ -7,12 +7,14 @@ use godwit_import::{
     Disk, DiskFormat, Firmware, Location, Loss, OpenDisk, Package, Search, Vm, uefi_variables,
 };
 use godwit_proto::api::{CreateGuest, Guest, NewDisk};
-use godwit_proto::cluster::FeatureLevel;
 use godwit_proto::cluster::limits::MAX_GUEST_VOLUMES;
+use godwit_proto::cluster::{AccessRole, FeatureLevel};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::guest::DiskSpec;
+use godwit_proto::settings::Values;
 
 use super::hardware::{Facts, Hardware};
+use super::settings::{Context, NODE_DEPENDENT, Settings};
 use super::source::{self, coded};
 use super::target::Target;
 use super::{Import, networks};
@@ -36,6 +38,8 @@ pub(super) struct Plan<'a> {
     pub(super) tpm_state: Option<State>,
     pub(super) facts: Facts,
     pub(super) hardware: Hardware,
+    /// The source's other settings that the VM gets.
+    pub(super) settings: Values,
     /// Absent only if there is a problem.
     pub(super) target: Option<Target>,
     pub(super) losses: Vec<Loss>,
@@ -69,6 +73,7 @@ impl<'a> Plan<'a> {
     ) -> Result<Self, CodedError> {
         let vm = &package.vm;
         check_ids(import, vm)?;
+        let level = session.feature_level()?;
         let mut plan = Self {
             vm,
             request: request(import, vm)?,
@@ -76,10 +81,11 @@ impl<'a> Plan<'a> {
             variables: None,
             tpm_state: None,
             facts: Facts {
-                supports_pc: session.feature_level()? >= FeatureLevel::OPERATIONS,
+                supports_pc: level >= FeatureLevel::OPERATIONS,
                 ..Facts::default()
             },
             hardware: Hardware::default(),
+            settings: Values::default(),
             target: None,
             losses: vm.losses.clone(),
             problems: Vec::new(),
@@ -124,6 +130,7 @@ impl<'a> Plan<'a> {
         plan.check_disk_count();
         plan.attach_nics(session, import);
         plan.hardware.apply(&mut plan.request);
+        plan.apply_settings(session, level)?;
         plan.check_name(session);
         match Target::new(session, import, &plan.request) {
             Ok(target) => plan.target = Some(target),
@@ -138,6 +145,43 @@ impl<'a> Plan<'a> {
             plan.check_losses();
         }
         Ok(plan)
+    }
+
+    fn apply_settings(&mut self, session: &Session, level: FeatureLevel) -> Result<(), CodedError> {
+        let source = &self.vm.settings;
+        if source.is_empty() {
+            return Ok(());
+        }
+        let roles = session.caller()?.roles;
+        let mut context = Context {
+            level,
+            is_operator: roles
+                .iter()
+                .any(|grant| grant.project.is_none() && grant.role >= AccessRole::Operator),
+            lacks_node: false,
+        };
+        let mut settings = Settings::choose(source, &self.request, context);
+        if source
+            .iter()
+            .any(|found| NODE_DEPENDENT.contains(&found.option))
+        {
+            // Errors are reported when the target is chosen.
+            let fits = |request: &CreateGuest| {
+                session
+                    .client
+                    .explain_new_guest(request)
+                    .wait()
+                    .is_ok_and(|found| found.chosen.is_some())
+            };
+            context.lacks_node =
+                !fits(&self.request.with_settings(&settings.values)?) && fits(&self.request);
+            settings = Settings::choose(source, &self.request, context);
+        }
+        self.request = self.request.with_settings(&settings.values)?;
+        self.request.labels = settings.labels;
+        self.settings = settings.values;
+        self.losses.extend(settings.losses);
+        Ok(())
     }
 
     /// Creates the VM with empty disks. In a dry run, this checks permissions and quotas.

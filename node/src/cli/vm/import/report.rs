@@ -10,6 +10,7 @@ use super::plan::{Plan, PlannedDisk};
 use crate::cli::common::pc_args::describe;
 use crate::cli::common::session::Session;
 use crate::cli::common::table::{Facts, Table};
+use crate::cli::common::text::labels;
 
 pub(super) fn warn(session: &Session, losses: &[Loss]) {
     for loss in losses {
@@ -67,6 +68,8 @@ pub(super) fn document(plan: &Plan<'_>) -> Value {
         "tpm_state": plan.tpm_state.is_some(),
         "guest_agent": request.guest_agent,
         "watchdog": plan.vm.watchdog,
+        "labels": request.labels,
+        "settings": plan.settings,
         "pool": plan.target.as_ref().map(|target| &target.pool_name),
         "disks": disks.collect::<Vec<_>>(),
         "networks": nics.collect::<Vec<_>>(),
@@ -94,6 +97,9 @@ pub(super) fn text(plan: &Plan<'_>) -> String {
         let name = name.map(|name| format!(", {name}")).unwrap_or_default();
         format!("{}: {:?} -> {network}, {mac}{name}", nic.id, nic.network)
     });
+    let settings = plan.settings.of_vm();
+    let settings = settings
+        .map(|(setting, value)| format!("{}: {}", setting.option, setting.kind.show(value)));
     let yes = |is_on: bool| if is_on { "yes" } else { "" };
     let pool = plan.target.as_ref().map(|target| target.pool_name.as_str());
     let mut text = Facts::default()
@@ -109,6 +115,8 @@ pub(super) fn text(plan: &Plan<'_>) -> String {
         .add("networks", nics.collect::<Vec<_>>().join("\n"))
         .add("agent", yes(request.guest_agent))
         .add("watchdog", yes(plan.vm.watchdog))
+        .add("labels", labels(&request.labels))
+        .add("settings", Vec::from_iter(settings).join("\n"))
         .to_string();
     if !plan.losses.is_empty() {
         let mut table = Table::new(&["NOT CARRIED OVER", "IMPACT", "DETAIL"]);
