@@ -161,6 +161,7 @@ impl Listed for Pool {
         "FREE",
         "SHARES-BLOCKS",
         "I/O",
+        "FULLEST",
     ];
 
     fn row(&self) -> Vec<String> {
@@ -186,7 +187,7 @@ impl Listed for Pool {
             }
             let is_direct = pool.direct_io || pool.kind != PoolKind::Local;
             let io = if is_direct { "direct" } else { "buffered" };
-            let last = vec![block_sharing(pool), io.into()];
+            let last = vec![block_sharing(pool), io.into(), space.fullest(pool)];
             [pool.row(), space.columns(pool).into(), last].concat()
         };
         pools.iter().map(row).collect()
