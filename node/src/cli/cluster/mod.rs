@@ -4,6 +4,7 @@ pub(super) mod ca;
 pub(super) mod client;
 pub(super) mod ha;
 pub(super) mod leave;
+mod listen;
 pub(super) mod recovery;
 pub(super) mod renumber;
 pub(super) mod roll;
@@ -189,13 +190,15 @@ impl NodeArgs {
         }
         if Credentials::exist(&data.identity()) {
             let text = format!("{} already contains a node", self.data_dir.display());
-            return Err(CodedError::new(ErrorCode::AlreadyExists, text)
-                .with_fix("start it with `godwit node`, or use another directory"));
+            return Err(CodedError::new(ErrorCode::AlreadyExists, text).with_fix(
+                "start it with `godwit node`, change its address with `godwit cluster renumber`, or use another directory",
+            ));
         }
         Ok(data)
     }
 
-    fn say_how_to_go_on(&self) {
+    fn say_how_to_go_on(&self, config: &NodeConfig) {
+        listen::warn_of_foreign_addresses(config);
         if self.data_dir == Path::new(DATA_DIR) && UNITS.iter().any(|unit| Path::new(unit).exists())
         {
             return eprintln!("start it with\n  systemctl enable --now godwit");
@@ -225,6 +228,10 @@ impl Init {
             name: self.cluster_name.clone(),
             fast_leases: self.fast_leases,
         }))?;
+        if listen::correct(&self.node.data_dir, &config, None)? {
+            self.node.say_how_to_go_on(&config);
+            return Ok(());
+        }
         let data = self.node.empty()?;
         let authority = Authority::generate().map_err(|error| error.coded())?;
         let credentials = Credentials::first(new_id()?, &authority);
@@ -240,7 +247,7 @@ impl Init {
             "created cluster {}; this host is its first node, {}",
             self.cluster_name, config.name
         );
-        self.node.say_how_to_go_on();
+        self.node.say_how_to_go_on(&config);
         Ok(())
     }
 }
@@ -317,6 +324,10 @@ impl Join {
             witness: self.witness,
             ..self.node.config(None)?
         };
+        if listen::correct(&self.node.data_dir, &config, Some(&token))? {
+            self.node.say_how_to_go_on(&config);
+            return Ok(());
+        }
         let data = self.node.empty()?;
         let key = KeyPair::generate().map_err(|error| error.coded())?;
         let request = JoinRequest {
@@ -357,7 +368,7 @@ impl Join {
             _ => "node",
         };
         eprintln!("this host can join as {role} {}", config.name);
-        self.node.say_how_to_go_on();
+        self.node.say_how_to_go_on(&config);
         Ok(())
     }
 }
