@@ -52,7 +52,7 @@ impl SeedArgs {
             ssh_keys: self
                 .ssh_keys
                 .iter()
-                .map(|path| text(path))
+                .map(|path| keys(path))
                 .collect::<Result<_, _>>()?,
             password: self.login.password_from_file()?,
             user_data: user_data.as_deref().map(decode_user_data).transpose()?,
@@ -62,6 +62,12 @@ impl SeedArgs {
         };
         seed.check()?;
         Ok(seed)
+    }
+
+    /// Whether `seed`, which was [read](Self::read) from these options, may give someone access to the guest.
+    pub(crate) fn has_login(&self, seed: &Seed) -> bool {
+        let user_data = seed.user_data.as_deref().unwrap_or_default();
+        !seed.ssh_keys.is_empty() || self.login.has_password() || !user_data.trim_ascii().is_empty()
     }
 
     /// The provisioner for a VM with `nics` NICs, given the one that was `detected` in its image.
@@ -88,6 +94,20 @@ fn read(path: &Path) -> Result<Vec<u8>, CodedError> {
         let text = format!("cannot read {}: {error}", path.display());
         usage(text, "check the path and its permissions")
     })
+}
+
+/// A file without a key is usually the result of a failed download.
+fn keys(path: &Path) -> Result<String, CodedError> {
+    let keys = text(path)?;
+    let mut lines = keys.lines().map(str::trim);
+    if lines.all(|line| line.is_empty() || line.starts_with('#')) {
+        let text = format!("{} is empty: it has no SSH public key", path.display());
+        return Err(usage(
+            text,
+            "specify a file with a key, such as ~/.ssh/id_ed25519.pub",
+        ));
+    }
+    Ok(keys)
 }
 
 fn text(path: &Path) -> Result<String, CodedError> {

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use godwit_image::{ImageError, Limits, Seed, Source, grow, inspect, to_raw};
+use godwit_proto::api::Provisioner;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::guest::{DiskSpec, GuestSpec, Kernel};
 use godwit_system::random;
@@ -102,6 +103,14 @@ impl ImageArgs {
         seed.provisioner = self.seed.provisioner(detected.provisioner, spec.nets.len());
         for warning in seed.check()? {
             output.warn(&warning);
+        }
+        // Only cloud-init logs the console in, and a disk that is kept may have users already.
+        let has_console_login = matches!(
+            seed.provisioner,
+            None | Some(Provisioner::CloudInit | Provisioner::CloudInitNetplan)
+        );
+        if self.image.is_some() && !has_console_login && !self.seed.has_login(&seed) {
+            output.warn("the VM gets no SSH key, password or user data, so nobody can log in unless its image has its own login; add --ssh-key or --password");
         }
         let volume = seed.volume()?;
         let (seed, seed_path) = match &self.keep {

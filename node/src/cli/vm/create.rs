@@ -9,7 +9,7 @@ use crate::cli::common::setting_args::{Declared, GlobalOptions, SettingArgs};
 use clap::Args;
 use godwit_client::parse;
 use godwit_proto::api::{CreateGuest, Guest, NewDisk, NewNetworkCard, Node, Written};
-use godwit_proto::cluster::{Protocol, PublishedPort};
+use godwit_proto::cluster::{FeatureLevel, Protocol, PublishedPort};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::settings::Setting;
 use serde_json::Value;
@@ -69,9 +69,12 @@ pub(super) struct Create {
     #[arg(long = "publish", value_name = "PORT:GUEST-PORT[/udp]")]
     published: Vec<PublishArg>,
     /// Add a channel for qemu-guest-agent, which freezes file systems for snapshots and backups, reports addresses and
-    /// shuts the VM down
+    /// shuts the VM down [default with --image]
     #[arg(long)]
     guest_agent: bool,
+    /// Omit the channel for qemu-guest-agent, which a VM from an image gets by default
+    #[arg(long, conflicts_with = "guest_agent")]
+    no_guest_agent: bool,
     /// Omit the virtio entropy device
     #[arg(long)]
     no_rng: bool,
@@ -117,6 +120,9 @@ impl Create {
         let mut request = self.request()?;
         request.node = session.find_given::<Node>(request.node.as_deref())?;
         let images = self.from_image.find(session, &mut request)?;
+        if self.from_image.has_image() && !self.no_guest_agent {
+            request.guest_agent |= session.feature_level()? >= FeatureLevel::COMMITTED;
+        }
         self.explain_boot_source(session);
         self.from_image.check_replicas(session, &request)?;
         if self.dry_run {

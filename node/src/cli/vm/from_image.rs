@@ -93,6 +93,10 @@ impl FromImage {
         self.image.is_some() || self.has_firmware()
     }
 
+    pub(super) const fn has_image(&self) -> bool {
+        self.image.is_some()
+    }
+
     fn has_firmware(&self) -> bool {
         self.firmware.is_some() || !self.cdroms.is_empty() || self.os.is_windows()
     }
@@ -351,6 +355,13 @@ impl FromImage {
         // The warnings depend only on whether there is a password.
         seed.password = self.seed.login.has_password().then(|| "placeholder".into());
         session.warn(&seed.check()?);
+        if !self.seed.has_login(&seed) {
+            session.output.warn(&format!(
+                "VM {} gets no SSH key, password or user data, so nobody can log in unless image {} has its own login; \
+                 add --ssh-key or --password",
+                guest.name, image.name
+            ));
+        }
         if let Some(user) = seed
             .user()
             .or_else(|| image.provisioning.default_user.clone())

@@ -7,6 +7,7 @@ use godwit_proto::api::{
 use godwit_proto::cluster::limits::MAX_NAME_BYTES;
 use godwit_proto::cluster::project_name;
 use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::guest::DiskSpec;
 
 use crate::cli::common::current_project::beside;
 use crate::cli::common::session::Session;
@@ -163,13 +164,43 @@ pub(super) fn make_system(
         made => return made,
     };
     let name = request.name.clone();
-    let is_attached = session
-        .get::<Volume>(&name)
-        .is_ok_and(|volume| volume.attached.is_some());
-    match is_attached && session.get::<Guest>(&name).is_err() {
-        true => make_for(session, &name, "system", request),
-        false => Err(error),
+    if session.get::<Guest>(&name).is_ok() {
+        let text = format!("VM {name} already exists");
+        return Err(CodedError::new(ErrorCode::AlreadyExists, text).with_fix("choose another name"));
     }
+    match session.get::<Volume>(&name) {
+        Ok(volume) if volume.attached.is_some() => make_for(session, &name, "system", request),
+        Ok(_) => Err(volume_in_the_way(session, &name)),
+        Err(_) => Err(error),
+    }
+}
+
+/// The error for an unused volume with the name of a new VM, as `vm delete` leaves one.
+fn volume_in_the_way(session: &Session, vm: &str) -> CodedError {
+    let mut disks = format!("--disk {vm}");
+    for (purpose, options) in [
+        ("seed", "readonly".to_owned()),
+        ("uefi", format!("id={}", DiskSpec::UEFI_VARIABLES)),
+        ("tpm", format!("id={}", DiskSpec::TPM_STATE)),
+    ] {
+        let is_unused = |name: &str| {
+            session
+                .get::<Volume>(name)
+                .is_ok_and(|volume| volume.attached.is_none())
+        };
+        // With a numbered one, the first may be that of an even earlier VM.
+        let first = name(vm, purpose, 1);
+        if is_unused(&first) && !is_unused(&name(vm, purpose, 2)) {
+            disks += &format!(" --disk {first},{options}");
+        }
+    }
+    let text = format!(
+        "the VM's disk needs the name {vm}, but an unused volume has it, perhaps kept from a deleted VM"
+    );
+    CodedError::new(ErrorCode::AlreadyExists, text).with_fix(format!(
+        "to boot from that volume, run `godwit vm create {vm} {disks}` with the old VM's --memory, --net and --firmware; \
+         to delete it and its data, run `godwit volume delete {vm}`; or choose another name"
+    ))
 }
 
 /// Makes a volume.
