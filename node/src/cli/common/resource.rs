@@ -177,7 +177,14 @@ impl<T: Managed> FromArgMatches for Command<T> {
 
 /// Prints a list, sorted by name.
 pub(crate) fn list<T: Listed>(session: &Session, call: Call<Page<T>>) -> Result<(), CodedError> {
-    let mut page: Page<Value> = session.fetch(call.parse_as())?;
+    print_list::<T>(session, session.fetch(call.parse_as())?)
+}
+
+/// As [`list`], for a page that is already fetched.
+pub(crate) fn print_list<T: Listed>(
+    session: &Session,
+    mut page: Page<Value>,
+) -> Result<(), CodedError> {
     by_name::sort(&mut page.items);
     if !session.output.is_for_people() {
         return session.print(&page);

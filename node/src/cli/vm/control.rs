@@ -12,6 +12,7 @@ use super::start::tell_started;
 use super::status::state;
 use super::stop::grace_of;
 use super::watch::{self, LONGEST};
+use crate::cli::common::confirm::Confirm;
 use crate::cli::common::find::Purpose;
 use crate::cli::common::session::Session;
 use crate::cli::common::waiting::{Wait, outcome};
@@ -21,9 +22,12 @@ pub(super) enum ControlCommand {
     /// Shut VMs down gracefully and start them again, which applies their pending changes
     ///
     /// Presses the VM's power button. If the VM is still running after its grace period, it is forced off.
+    #[command(alias = "restart")]
     Reboot {
         #[command(flatten)]
         guests: Selection,
+        #[command(flatten)]
+        confirm: Confirm,
         #[command(flatten)]
         wait: Wait,
     },
@@ -31,8 +35,11 @@ pub(super) enum ControlCommand {
     Reset {
         #[command(flatten)]
         guests: Selection,
+        #[command(flatten)]
+        confirm: Confirm,
     },
     /// Stop the vCPUs of VMs; they keep their memory, and can still migrate
+    #[command(alias = "suspend")]
     Pause {
         #[command(flatten)]
         guests: Selection,
@@ -40,6 +47,7 @@ pub(super) enum ControlCommand {
         wait: Wait,
     },
     /// Resume paused VMs
+    #[command(alias = "unpause")]
     Resume {
         #[command(flatten)]
         guests: Selection,
@@ -59,16 +67,24 @@ pub(super) enum ControlCommand {
 impl ControlCommand {
     pub(super) fn run(&self, session: &mut Session) -> Result<(), CodedError> {
         match self {
-            Self::Reboot { guests, wait } => {
-                guests.each(session, Purpose::End, |session, guest| {
+            Self::Reboot {
+                guests,
+                confirm,
+                wait,
+            } => {
+                let selected = guests.select(session)?.confirm(*confirm, "Reboot")?;
+                selected.run(session, Purpose::End, |session, guest| {
                     reboot(session, guest, *wait)
                 })
             }
-            Self::Reset { guests } => guests.each(session, Purpose::End, |session, guest| {
-                let written = session.written(session.client.reset_guest(guest))?;
-                let guest = session.object::<Guest>(&written)?;
-                session.done(&guest, &format!("reset VM {}", guest.name))
-            }),
+            Self::Reset { guests, confirm } => {
+                let selected = guests.select(session)?.confirm(*confirm, "Reset")?;
+                selected.run(session, Purpose::End, |session, guest| {
+                    let written = session.written(session.client.reset_guest(guest))?;
+                    let guest = session.object::<Guest>(&written)?;
+                    session.done(&guest, &format!("reset VM {}", guest.name))
+                })
+            }
             Self::Pause { guests, wait } => guests.each(session, Purpose::End, |session, guest| {
                 pause(session, guest, true, *wait)
             }),

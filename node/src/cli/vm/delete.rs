@@ -23,7 +23,7 @@ pub(super) struct Delete {
     #[arg(long)]
     volumes: bool,
     /// Force a running VM off first; this does not override delete protection
-    #[arg(long)]
+    #[arg(short, long)]
     force: bool,
     #[command(flatten)]
     confirm: Confirm,
@@ -31,7 +31,22 @@ pub(super) struct Delete {
 
 impl Delete {
     pub(super) fn run(&self, session: &mut Session) -> Result<(), CodedError> {
-        self.guests.each(session, Purpose::End, |session, guest| {
+        let selected = self.guests.select(session)?;
+        if self.guests.is_group() && !selected.is_empty() {
+            let verb = if self.force {
+                "Force off and delete"
+            } else {
+                "Delete"
+            };
+            let data = if self.volumes {
+                ", with all volumes and snapshots and the data on them"
+            } else {
+                ""
+            };
+            self.confirm
+                .ask(&format!("{verb} {}{data}?", selected.summary()))?;
+        }
+        selected.run(session, Purpose::End, |session, guest| {
             self.delete(session, guest)
         })
     }
@@ -53,7 +68,8 @@ impl Delete {
             0 => String::new(),
             count => format!(", and its snapshots ({count})"),
         };
-        self.confirm.ask(
+        let yes = self.confirm.yes || self.guests.is_group();
+        Confirm { yes }.ask(
             &match self.volumes && !(names.is_empty() && also.is_empty()) {
                 true => format!(
                     "Delete VM {name} and all data on its volumes {}{also}?",

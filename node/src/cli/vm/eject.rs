@@ -1,12 +1,13 @@
 //! `godwit vm eject`, which is also `godwit vm iso eject`.
 
 use clap::Args;
-use godwit_proto::api::Disk;
+use godwit_proto::api::{Disk, Guest};
 use godwit_proto::codes::CodedError;
 
-use super::name::Name;
 use super::new_volumes::is_made_for;
 use super::outcome::Outcome;
+use super::selection::Selection;
+use crate::cli::common::confirm::Confirm;
 use crate::cli::common::find::Purpose;
 use crate::cli::common::session::Session;
 use crate::cli::common::waiting::Wait;
@@ -16,14 +17,29 @@ use crate::cli::storage::volume::erase;
 #[derive(Args, Debug)]
 pub(super) struct Eject {
     #[command(flatten)]
-    guest: Name,
+    guests: Selection,
+    #[command(flatten)]
+    confirm: Confirm,
     #[command(flatten)]
     wait: Wait,
 }
 
 impl Eject {
     pub(super) fn run(&self, session: &mut Session) -> Result<(), CodedError> {
-        let guest = self.guest.lookup(session, Purpose::End)?;
+        let already = |_: &Session, guest: &Guest| {
+            (!guest.disks.iter().any(|disk| disk.cdrom)).then(|| "has no CD-ROM".to_owned())
+        };
+        let selected = self
+            .guests
+            .select(session)?
+            .confirm(self.confirm, "Eject the CD-ROMs of")?;
+        selected.run_unless(session, Purpose::End, already, |session, guest| {
+            self.eject(session, guest)
+        })
+    }
+
+    fn eject(&self, session: &mut Session, guest: &str) -> Result<(), CodedError> {
+        let guest: Guest = session.get(guest)?;
         let ejected = session.change(session.client.eject_guest(&guest.id))?;
         let outcome = Outcome::of(session, ejected, self.wait)?;
         let (mut kept, mut is_ejected) = (Vec::new(), true);

@@ -5,16 +5,16 @@ use std::time::Duration;
 
 use clap::Args;
 use godwit_client::Subject;
-use godwit_proto::api::{MigrateGuest, Migration, MigrationPhase, Node, Written};
+use godwit_proto::api::{Guest, MigrateGuest, Migration, MigrationPhase, Node, Volume, Written};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use serde_json::{Value, json};
 
 use godwit_system::size::bytes;
 
 use super::explain::explained as explain;
-use super::name::Name;
 use super::receipt::{progress, receipt};
 use super::selection::Selection;
+use super::start::is_on;
 use crate::cli::common::find::Purpose;
 use crate::cli::common::session::{Session, print};
 use crate::cli::common::table::Facts;
@@ -48,13 +48,25 @@ pub(super) struct Migrate {
 
 impl Migrate {
     pub(super) fn run(&self, session: &mut Session) -> Result<(), CodedError> {
-        self.guests.each(session, Purpose::Use, |session, guest| {
-            self.migrate(session, guest)
+        let target = session.find_given::<Node>(self.target.as_deref())?;
+        let already = |session: &Session, guest: &Guest| {
+            let node = target
+                .as_deref()
+                .filter(|node| has_arrived(session, guest, node))?;
+            Some(format!("is already on node {node}"))
+        };
+        let selected = self.guests.select(session)?;
+        selected.run_unless(session, Purpose::Use, already, |session, guest| {
+            self.migrate(session, guest, target.clone())
         })
     }
 
-    fn migrate(&self, session: &mut Session, guest: &str) -> Result<(), CodedError> {
-        let target = session.find_given::<Node>(self.target.as_deref())?;
+    fn migrate(
+        &self,
+        session: &mut Session,
+        guest: &str,
+        target: Option<String>,
+    ) -> Result<(), CodedError> {
         let mut terms = self.terms.told();
         terms.urgent = session.urgency(terms.urgent)?;
         terms.transport = session.transport(self.terms.transport.map(Into::into))?;
@@ -79,6 +91,24 @@ impl Migrate {
         }
         follow(session, &begun.id)
     }
+}
+
+/// Whether a VM stays on the node with this name or ID. A stopped VM is where its local disks are.
+fn has_arrived(session: &Session, guest: &Guest, node: &str) -> bool {
+    if guest.moving.is_some() || guest.node.is_some() {
+        return guest.moving.is_none() && is_on(guest, node);
+    }
+    let volumes = guest
+        .disks
+        .iter()
+        .map(|disk| session.get::<Volume>(&disk.volume.id));
+    volumes.collect::<Result<Vec<_>, _>>().is_ok_and(|volumes| {
+        let mut homes = volumes
+            .into_iter()
+            .filter_map(|volume| volume.node)
+            .peekable();
+        homes.peek().is_some() && homes.all(|home| home.name == node || home.id == node)
+    })
 }
 
 /// Shows where a guest would go, and how.
@@ -198,7 +228,7 @@ fn tell_ended(session: &mut Session, migration: &Migration, raw: &Value) -> Resu
 #[derive(Args, Debug)]
 pub(super) struct Forecast {
     #[command(flatten)]
-    guest: Name,
+    guests: Selection,
     /// Target node (name or ID) [default: chosen by the scheduler]
     #[arg(long, visible_alias = "to", value_name = "NODE")]
     target: Option<String>,
@@ -206,13 +236,11 @@ pub(super) struct Forecast {
 
 impl Forecast {
     pub(super) fn run(&self, session: &mut Session) -> Result<(), CodedError> {
-        let guest = self.guest.find(session, Purpose::Use)?;
         let target = session.find_given::<Node>(self.target.as_deref())?;
-        let document = session
-            .client
-            .forecast_migration(&guest, target.as_deref())
-            .wait()?;
-        session.write(document, forecast)
+        self.guests.show_each(session, |session, guest| {
+            let call = session.client.forecast_migration(guest, target.as_deref());
+            session.write(call.wait()?, forecast)
+        })
     }
 }
 

@@ -12,6 +12,7 @@ mod from_image;
 mod hardware;
 mod import;
 mod iso;
+mod list;
 mod logs;
 mod migrate;
 pub(super) mod migration;
@@ -23,7 +24,7 @@ mod outcome;
 pub(super) mod receipt;
 mod resize;
 mod screen;
-mod selection;
+pub(super) mod selection;
 mod set;
 mod settings;
 mod snapshot;
@@ -43,8 +44,8 @@ use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
 use godwit_client::Channel;
-use godwit_proto::api::{Guest, GuestUsage, Node, Processor};
-use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::api::{Guest, GuestUsage, Processor};
+use godwit_proto::codes::CodedError;
 use godwit_proto::firmware::Firmware;
 
 use godwit_system::size::bytes;
@@ -58,22 +59,20 @@ use self::forward::Forward;
 use self::migrate::{Forecast, Migrate};
 use self::name::Name;
 use self::screen::Screen;
-use self::selection::Selection;
 use self::set::Set;
 use self::ssh::Ssh;
 use self::standby::failover;
-use self::start::{start, tell_started};
 use self::status::{place, port_conflicts, state};
 use self::stop::Stop;
 use crate::cli::common::console;
 use crate::cli::common::find::Purpose;
-use crate::cli::common::resource::{self, Listed};
+use crate::cli::common::resource::Listed;
 use crate::cli::common::session::{Reach, Session};
 use crate::cli::common::table::Facts;
-use crate::cli::common::text::{age, labels, names, sign, without_kvm};
-use crate::cli::common::waiting::Wait;
+use crate::cli::common::text::{age, labels, names, sign};
 use crate::cli::storage::replica_text::{protection, summary};
 
+pub(in crate::cli) use self::selection::Selection;
 pub(super) use self::stop::{grace_of, parse_grace};
 
 /// Create, run, migrate and inspect VMs in the cluster
@@ -90,39 +89,14 @@ pub(super) struct Vm {
 enum Command {
     Create(Box<Create>),
     Import(Box<import::Import>),
-    /// List VMs
-    #[command(visible_alias = "ls")]
-    List {
-        /// List only VMs on this node (name or ID)
-        #[arg(long, value_name = "NODE")]
-        node: Option<String>,
-        /// List only VMs with these labels
-        #[arg(long, value_name = "KEY=VALUE[,KEY=VALUE...]")]
-        label: Option<String>,
-        /// Show each VM's last good backup instead of its resources
-        #[arg(long)]
-        backups: bool,
-    },
-    /// Show a VM
-    Show(Name),
-    /// Show all settings of a VM, as of its next start
-    Settings(Name),
-    /// Start VMs and wait until they are running
-    Start {
-        #[command(flatten)]
-        guests: Selection,
-        /// Node to start the VM on (name or ID) [default: chosen by the scheduler]
-        #[arg(long, value_name = "NODE")]
-        node: Option<String>,
-        /// Start the VM even if this uses capacity reserved for failover (N+1)
-        #[arg(long)]
-        force: bool,
-        /// If the VM fits nowhere, migrate a few other VMs so that it does
-        #[arg(long)]
-        make_room: bool,
-        #[command(flatten)]
-        wait: Wait,
-    },
+    #[command(visible_alias = "ls", alias = "ps")]
+    List(list::List),
+    /// Show VMs
+    #[command(aliases = ["info", "status", "inspect", "dominfo", "domstate"])]
+    Show(Selection),
+    /// Show all settings of VMs, as of their next start
+    Settings(Selection),
+    Start(start::Start),
     Stop(Stop),
     #[command(flatten)]
     Controls(control::ControlCommand),
@@ -141,6 +115,7 @@ enum Command {
     #[command(visible_alias = "rm")]
     Delete(Delete),
     /// Attach this terminal to a VM's console; press Ctrl-A x to detach
+    #[command(alias = "terminal")]
     Console {
         #[command(flatten)]
         guest: Name,
@@ -157,7 +132,7 @@ enum Command {
     #[command(flatten)]
     Snapshots(snapshot::SnapshotCommand),
     /// Show which node the scheduler would choose for a VM, and why not the others
-    Explain(Name),
+    Explain(Selection),
 }
 
 impl Vm {
@@ -165,43 +140,17 @@ impl Vm {
         self.reach.run(|session| match &self.command {
             Command::Create(create) => create.run(session),
             Command::Import(import) => import.run(session),
-            Command::List {
-                node,
-                label,
-                backups,
-            } => list(session, node.as_deref(), label.as_deref(), *backups),
+            Command::List(list) => list.run(session),
             Command::Snapshots(command) => command.run(session),
-            Command::Show(guest) => {
-                let guest = guest.find(session, Purpose::Use)?;
-                session.show(session.client.show(&guest), |guest| {
+            Command::Show(guests) => guests.show_each(session, |session, guest| {
+                session.show(session.client.show(guest), |guest| {
                     facts(guest, &backup_status::agent(session, guest))
                 })
+            }),
+            Command::Settings(guests) => {
+                guests.show_each(session, |session, guest| settings::show(session, guest))
             }
-            Command::Settings(guest) => {
-                let guest = guest.find(session, Purpose::Use)?;
-                let shown = session.show(session.client.guest_settings(&guest), settings::table);
-                shown.map_err(|error| match error.message.starts_with("API path") {
-                    true => CodedError::new(
-                        ErrorCode::FeatureLevel,
-                        "this node's version has no list of settings",
-                    )
-                    .with_fix("upgrade it, or use `godwit vm show`"),
-                    false => error,
-                })
-            }
-            Command::Start {
-                guests,
-                node,
-                force,
-                make_room,
-                wait,
-            } => {
-                let node = session.find_given::<Node>(node.as_deref())?;
-                guests.each(session, Purpose::Use, |session, guest| {
-                    let started = start(session, guest, node.clone(), *force, *make_room)?;
-                    tell_started(session, &started, *wait)
-                })
-            }
+            Command::Start(start) => start.run(session),
             Command::Stop(stop) => stop.run(session),
             Command::Controls(command) => command.run(session),
             Command::Wait(wait) => wait.run(session),
@@ -225,30 +174,11 @@ impl Vm {
             Command::Forward(forward) => forward.run(session, &self.reach),
             Command::Migrate(migrate) => migrate.run(session),
             Command::Forecast(forecast) => forecast.run(session),
-            Command::Explain(guest) => {
-                let guest = guest.find(session, Purpose::Use)?;
-                session.show(session.client.explain_guest(&guest), explained)
-            }
+            Command::Explain(guests) => guests.show_each(session, |session, guest| {
+                session.show(session.client.explain_guest(guest), explained)
+            }),
         })
     }
-}
-
-fn list(
-    session: &mut Session,
-    node: Option<&str>,
-    label: Option<&str>,
-    backups: bool,
-) -> Result<(), CodedError> {
-    let node = session.find_given::<Node>(node)?;
-    let guests = session.client.list::<Guest>().on_node(node.as_deref());
-    if backups {
-        return session.show(guests.with_labels(label), |page| {
-            backup_status::table(&page.items)
-        });
-    }
-    resource::list(session, guests.with_labels(label))?;
-    tell_of_slow_nodes(session);
-    Ok(())
 }
 
 impl Listed for Guest {
@@ -285,17 +215,6 @@ impl Listed for Guest {
             row
         };
         guests.iter().map(row).collect()
-    }
-}
-
-/// Says on stderr where guests are slow for want of KVM.
-fn tell_of_slow_nodes(session: &mut Session) {
-    if !session.output.is_for_people() {
-        return;
-    }
-    let status = session.fetch(session.client.cluster_status());
-    if let Some(nodes) = status.ok().as_ref().and_then(without_kvm) {
-        session.say(&format!("without KVM: {nodes}"));
     }
 }
 

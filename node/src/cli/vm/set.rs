@@ -8,9 +8,9 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::settings::{Effect, Kind, Setting, Values};
 use serde_json::Value;
 
-use super::name::Name;
 use super::outcome::Outcome;
 use super::resize::{ResizeArgs, find_target};
+use super::selection::Selection;
 use super::stop::{grace_label, parse_grace};
 use crate::cli::common::allow_open::AllowOpen;
 use crate::cli::common::args::{parse_switch, split_commas};
@@ -25,15 +25,15 @@ use crate::cli::storage::replica_text::report_pending_protection;
 const SIZE: [&str; 3] = ["vcpus", "memory_bytes", "queues"];
 const MIN_MEMORY: &str = "hardware.min_memory_bytes";
 
-/// Change a VM's settings
+/// Change the settings of VMs
 ///
-/// Either all settings change, or none. What a running VM cannot take stays pending until its next start, for example after
+/// Either all settings of a VM change, or none. What a running VM cannot take stays pending until its next start, for example after
 /// `godwit vm reboot`. With --migrate, the other settings change first, and stay changed if the migration fails.
 #[derive(Args, Debug)]
 #[command(global_options_last())]
 pub(super) struct Set {
     #[command(flatten)]
-    guest: Name,
+    guests: Selection,
     #[command(flatten)]
     settings: SettingArgs<Self>,
     /// Return a setting to its default, as in --reset cmdline; repeatable
@@ -73,18 +73,35 @@ impl Set {
             return Err(usage(text, "omit one of them"));
         }
         let values = self.values();
-        let changes_devices = self.cancel_pending || !self.nics.is_empty();
-        if values.is_empty() && !changes_devices {
+        if values.is_empty() && !self.cancel_pending && self.nics.is_empty() {
             return Err(usage(
                 "no changes specified",
                 "use --vcpus, --memory, --failover, --label or another option; see --help",
             ));
         }
-        let guest = self.guest.find(session, Purpose::Use)?;
         check_ranges(&values)?;
+        let uuid = values.get("hardware.uuid").and_then(Value::as_str);
+        if self.guests.is_group() && uuid.is_some_and(|uuid| !uuid.is_empty()) {
+            return Err(usage(
+                "several VMs cannot have the same UUID",
+                "name one VM",
+            ));
+        }
+        let only_cancels = values.is_empty() && self.nics.is_empty();
+        let already = |_: &Session, guest: &Guest| {
+            (only_cancels && guest.pending.is_none()).then(|| "has no pending change".to_owned())
+        };
+        let selected = self.guests.select(session)?;
+        selected.run_unless(session, Purpose::Use, already, |session, guest| {
+            self.set(session, guest, &values)
+        })
+    }
+
+    fn set(&self, session: &mut Session, guest: &str, values: &Values) -> Result<(), CodedError> {
+        let changes_devices = self.cancel_pending || !self.nics.is_empty();
         let may_migrate = self.resize.migrate && !values.only(|one| !is_size(one)).is_empty();
         let requests = [
-            adds_tpm(&values),
+            adds_tpm(values),
             self.cancel_pending,
             !values.is_empty(),
             may_migrate,
@@ -92,21 +109,24 @@ impl Set {
         // Devices and migrations take separate requests, so a mistake has to be found before the first one.
         if requests.into_iter().filter(|is_sent| *is_sent).count() + self.nics.len() > 1 {
             // Release 2aef8829 has no dry runs.
-            session.client.check_guest_settings(&guest, &values)?;
-            self.check_nics(&session.get::<Guest>(&guest)?)?;
-            session.rehearse(|copy| self.send(copy, &guest, &values).map(drop))?;
+            session.client.check_guest_settings(guest, values)?;
+            self.check_nics(&session.get::<Guest>(guest)?)?;
+            session.rehearse(|copy| self.send(copy, guest, values).map(drop))?;
         }
-        let changed = self.send(session, &guest, &values)?;
+        let changed = self.send(session, guest, values)?;
         if values.get("standby").is_some()
             && let Ok(updated) = godwit_client::parse::<Guest>(changed["object"].clone())
         {
             report_pending_protection(session, &updated);
         }
-        let line = format!("updated VM {guest}");
+        let name = changed["object"]["name"]
+            .as_str()
+            .filter(|_| self.guests.is_group());
+        let line = format!("updated VM {}", name.unwrap_or(guest));
         match changes_devices || values.of_vm().any(|(one, _)| one.effect != Effect::Now) {
             true => {
                 let outcome = Outcome::of(session, changed, self.wait)?;
-                outcome.check_size(&values)?;
+                outcome.check_size(values)?;
                 outcome.report(session, &line)
             }
             false => session.done(&changed, &line),
@@ -166,7 +186,9 @@ impl Set {
         }
         let session = &*session;
         let (mut changed, mut resize) = (Value::Null, None);
-        if self.cancel_pending {
+        if self.cancel_pending
+            && !(self.guests.is_group() && session.get::<Guest>(guest)?.pending.is_none())
+        {
             changed = session.change(session.client.cancel_guest_change(guest))?;
             applied.push("cancel-pending".into());
         }

@@ -1,12 +1,26 @@
 //! `godwit vm settings`.
 
 use godwit_proto::api::{Guest, GuestSettings};
+use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::settings::Setting;
 
+use crate::cli::common::session::Session;
 use crate::cli::common::table::{Facts, Table};
 
+pub(super) fn show(session: &Session, guest: &str) -> Result<(), CodedError> {
+    let shown = session.show(session.client.guest_settings(guest), table);
+    shown.map_err(|error| match error.message.starts_with("API path") {
+        true => CodedError::new(
+            ErrorCode::FeatureLevel,
+            "this node's version has no list of settings",
+        )
+        .with_fix("upgrade it, or use `godwit vm show`"),
+        false => error,
+    })
+}
+
 /// All settings, by their options.
-pub(super) fn table(settings: &GuestSettings) -> String {
+fn table(settings: &GuestSettings) -> String {
     let mut table = Table::new(&["OPTION", "TAKES EFFECT", "VALUE"]);
     for setting in Setting::of_vms() {
         let value = settings.values.get(setting.name).unwrap_or_default();

@@ -1,15 +1,92 @@
 //! Starts a VM, and reports the result.
 
-use godwit_proto::api::{Guest, GuestState, StartGuest, Written};
-use godwit_proto::codes::CodedError;
+use clap::Args;
+use godwit_proto::api::{Guest, GuestState, Intent, Node, StartGuest, Written};
+use godwit_proto::codes::{CodedError, ErrorCode};
 use serde_json::Value;
 
-use super::status::{place, port_conflicts};
+use super::selection::Selection;
+use super::status::{place, port_conflicts, state};
 use super::watch::{LONGEST, wait_for};
+use crate::cli::common::find::Purpose;
 use crate::cli::common::session::Session;
 use crate::cli::common::text::names;
 use crate::cli::common::waiting::Wait;
 use crate::cli::storage::replica_text::report_pending_protection;
+
+/// Start VMs and wait until they are running
+#[derive(Args, Debug)]
+pub(super) struct Start {
+    #[command(flatten)]
+    guests: Selection,
+    /// Node to start the VM on (name or ID) [default: chosen by the scheduler]
+    #[arg(long, value_name = "NODE")]
+    node: Option<String>,
+    /// Start the VM even if this uses capacity reserved for failover (N+1)
+    #[arg(long)]
+    force: bool,
+    /// If the VM fits nowhere, migrate a few other VMs so that it does
+    #[arg(long)]
+    make_room: bool,
+    #[command(flatten)]
+    wait: Wait,
+}
+
+impl Start {
+    pub(super) fn run(&self, session: &mut Session) -> Result<(), CodedError> {
+        let node = session.find_given::<Node>(self.node.as_deref())?;
+        let is_started = |guest: &Guest| {
+            guest.intent == Intent::Running
+                && guest.node.is_some()
+                && node.as_deref().is_none_or(|node| is_on(guest, node))
+        };
+        let already = |_: &Session, guest: &Guest| {
+            let is_up = matches!(guest.state, GuestState::Running | GuestState::Paused);
+            (is_up && is_started(guest)).then(|| {
+                format!(
+                    "is already started: {} on node {}",
+                    state(guest),
+                    place(guest)
+                )
+            })
+        };
+        let selected = self.guests.select(session)?;
+        selected.run_unless(session, Purpose::Use, already, |session, guest| {
+            let started = match start(session, guest, node.clone(), self.force, self.make_room) {
+                Err(error) if error.code() == ErrorCode::WrongState && self.guests.is_group() => {
+                    let is_starting =
+                        |guest: &Guest| guest.state == GuestState::Starting && is_started(guest);
+                    in_progress(session, guest, is_starting).ok_or(error)?
+                }
+                result => result?,
+            };
+            tell_started(session, &started, self.wait)
+        })
+    }
+}
+
+/// Whether a VM is on the node with this name or ID.
+pub(super) fn is_on(guest: &Guest, node: &str) -> bool {
+    guest
+        .node
+        .as_ref()
+        .is_some_and(|own| own.name == node || own.id == node)
+}
+
+/// Stands in for the response to an earlier request whose work the VM `is_doing`, so that a command can wait for that.
+pub(super) fn in_progress(
+    session: &Session,
+    guest: &str,
+    is_doing: impl Fn(&Guest) -> bool,
+) -> Option<Written<Value>> {
+    let guest = session.get(guest).ok().filter(is_doing)?;
+    Some(Written {
+        revision: guest.revision,
+        id: guest.id,
+        object: None,
+        warnings: Vec::new(),
+    })
+}
 
 pub(super) fn start(
     session: &Session,

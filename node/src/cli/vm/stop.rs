@@ -5,13 +5,15 @@ use std::time::Duration;
 use clap::Args;
 use godwit_client::{EventFilter, StopMode};
 use godwit_control_plane::grace;
-use godwit_proto::api::{EventName, Guest, Written};
+use godwit_proto::api::{EventName, Guest, Intent, Written};
 use godwit_proto::cluster::released_text;
-use godwit_proto::codes::CodedError;
+use godwit_proto::codes::{CodedError, ErrorCode};
 use serde_json::Value;
 
 use super::selection::Selection;
+use super::start::in_progress;
 use super::watch::{LONGEST, wait_for};
+use crate::cli::common::confirm::Confirm;
 use crate::cli::common::find::Purpose;
 use crate::cli::common::session::Session;
 use crate::cli::common::waiting::Wait;
@@ -27,18 +29,26 @@ pub(super) struct Stop {
     #[command(flatten)]
     guests: Selection,
     /// Force the VM off immediately, like a power failure, even if it is already being stopped
-    #[arg(long)]
+    #[arg(short, long)]
     force: bool,
     /// Force the VM off if it has not shut down after this time [default: its --stop-grace, or 30]
     #[arg(long, value_name = "SECONDS", value_parser = parse_grace, conflicts_with = "force")]
     grace: Option<Duration>,
+    #[command(flatten)]
+    confirm: Confirm,
     #[command(flatten)]
     wait: Wait,
 }
 
 impl Stop {
     pub(super) fn run(&self, session: &mut Session) -> Result<(), CodedError> {
-        self.guests.each(session, Purpose::End, |session, guest| {
+        let already = |_: &Session, guest: &Guest| {
+            (guest.intent == Intent::Stopped && guest.node.is_none())
+                .then(|| "is already stopped".to_owned())
+        };
+        let verb = if self.force { "Force off" } else { "Stop" };
+        let selected = self.guests.select(session)?.confirm(self.confirm, verb)?;
+        selected.run_unless(session, Purpose::End, already, |session, guest| {
             self.stop(session, guest)
         })
     }
@@ -48,7 +58,16 @@ impl Stop {
             true => StopMode::Force,
             false => StopMode::Graceful(self.grace),
         };
-        let stopping: Written<Value> = session.client.stop_guest(guest, mode).parse_as().wait()?;
+        let stopping: Written<Value> =
+            match session.client.stop_guest(guest, mode).parse_as().wait() {
+                Err(error)
+                    if error.is_rejected_with(ErrorCode::WrongState) && self.guests.is_group() =>
+                {
+                    in_progress(session, guest, |guest| guest.intent == Intent::Stopped)
+                        .ok_or(error)?
+                }
+                result => result?,
+            };
         let has_stopped = |guest: &Guest| guest.node.is_none();
         let mut guest = session.object::<Guest>(&stopping)?;
         if !self.wait.is_detached() {
