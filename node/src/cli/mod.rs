@@ -96,6 +96,8 @@ enum Command {
     Chaos(chaos::Chaos),
     Completions(help::completions::Completions),
     #[command(hide = true)]
+    CompleteNames(help::names::CompleteNames),
+    #[command(hide = true)]
     ManPages(help::man_pages::ManPages),
     #[command(hide = true)]
     KeepMemory(standalone::keep_memory::KeepMemory),
@@ -186,6 +188,7 @@ pub fn main_beside(beside: fn(&Arc<GuestSlot>)) -> ExitCode {
         Command::LabWatchdog(command) => command.execute(),
         Command::LabFreeze(command) => command.execute(),
         Command::Completions(command) => command.execute(),
+        Command::CompleteNames(command) => command.execute(),
         Command::ManPages(command) => command.execute(),
         Command::KeepMemory(command) => command.execute(),
         Command::CheckJail(command) => command.execute(),

@@ -92,6 +92,11 @@ impl Reach {
         self.output().finish(self.session().and_then(run))
     }
 
+    /// Runs `act`, and discards any error.
+    pub(crate) fn run_silently(&self, act: impl FnOnce(&Session) -> Result<(), CodedError>) {
+        let _ = self.session().and_then(|session| act(&session));
+    }
+
     /// For a command about the whole cluster, which must see the VMs and volumes of all projects.
     pub(crate) fn without_project(&self) -> Self {
         Self {

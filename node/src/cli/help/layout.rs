@@ -28,7 +28,7 @@ pub(super) const GROUPS: &[[&str; 3]] = &[
     ["backup", "Maintenance", "verify repair delete prune"],
 ];
 
-/// A command, and the options that its `-h` shows and its `--help` begins with. Other commands show as many as fit.
+/// A command, and the options that its `-h` shows and its `--help` begins with. Other commands describe as many as fit, and name the rest.
 #[rustfmt::skip]
 pub(super) const COMMON_OPTIONS: &[[&str; 2]] = &[
     ["run", "memory cpus keep disk-size ssh-key cdrom"],
@@ -36,7 +36,7 @@ pub(super) const COMMON_OPTIONS: &[[&str; 2]] = &[
     ["vm create", "image ssh-key vcpus memory disk-size net failover"],
     ["vm import", "name net pool start dry-run"],
     ["vm migrate", "target selector dry-run downtime-limit bandwidth detach"],
-    ["vm set", "vcpus memory failover label no-label protect"],
+    ["vm set", "selector vcpus memory failover label protect"],
     ["cluster init", "listen advertise name cluster-name data-dir"],
     ["cluster join", "token-file listen advertise name witness"],
 ];

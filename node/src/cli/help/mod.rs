@@ -5,8 +5,10 @@
 pub(super) mod completions;
 #[cfg(test)]
 mod documented;
+mod habits;
 mod layout;
 pub(super) mod man_pages;
+pub(super) mod names;
 mod short;
 pub(super) mod unused_options;
 
@@ -14,7 +16,7 @@ use std::ffi::OsString;
 use std::io::Write;
 
 use clap::error::ErrorKind;
-use clap::{ArgMatches, Command, CommandFactory};
+use clap::{Arg, ArgMatches, Command, CommandFactory};
 
 use self::layout::{COMMON_OPTIONS, GROUPS};
 use crate::cli::Cli;
@@ -31,6 +33,13 @@ fn complete(mut program: Command) -> Command {
 }
 
 fn order_options(mut command: Command, path: &str) -> Command {
+    // Options that are declared after the connection's inherit its heading.
+    if command.get_arguments().any(is_misplaced) {
+        command = command.mut_args(|option| match is_misplaced(&option) {
+            true => option.help_heading(None::<&str>),
+            false => option,
+        });
+    }
     let common = common_options(path);
     if !common.is_empty() {
         command = command.mut_args(|option| {
@@ -50,6 +59,10 @@ fn order_options(mut command: Command, path: &str) -> Command {
     })
 }
 
+fn is_misplaced(option: &Arg) -> bool {
+    option.get_help_heading() == Some("Daemon") && !option.is_global_set()
+}
+
 fn common_options(path: &str) -> Vec<&'static str> {
     let rows = COMMON_OPTIONS.iter().filter(|row| row[0] == path);
     rows.flat_map(|row| row[1].split(' ')).collect()
@@ -66,7 +79,7 @@ pub(super) fn matches_or_exit() -> (Command, ArgMatches) {
     let mut program = program();
     let error = match program.try_get_matches_from_mut(&words) {
         Ok(matches) => return (program, matches),
-        Err(error) => error,
+        Err(error) => habits::advise(&program, error, &words),
     };
     let Some(text) = rewrite(&program, &error, &words) else {
         error.exit()
@@ -87,6 +100,7 @@ pub fn help_texts() -> impl FnMut(&str) -> String {
         let words = Vec::from_iter(words.map(OsString::from));
         let error = program.try_get_matches_from_mut(&words).err();
         let text = error
+            .map(|error| habits::advise(&program, error, &words))
             .map(|error| rewrite(&program, &error, &words).unwrap_or_else(|| error.to_string()));
         text.unwrap_or_default()
     }
@@ -170,6 +184,13 @@ mod tests {
             let text = help(&format!("{path} -h"));
             let mut expected =
                 Vec::from_iter(common_options(&path).iter().map(|long| format!("--{long}")));
+            if expected.is_empty() && !command.has_subcommands() {
+                let own = command
+                    .get_arguments()
+                    .filter(|option| !option.is_global_set() && !option.is_hide_set());
+                let own = own.filter_map(Arg::get_long).filter(|long| *long != "help");
+                expected.extend(own.map(|long| format!("--{long}")));
+            }
             let grouped = GROUPS.iter().filter(|row| row[0] == path);
             expected.extend(grouped.flat_map(|row| row[2].split(' ')).map(str::to_owned));
             for inner in command
@@ -180,7 +201,11 @@ mod tests {
                 expected.push(name.to_owned());
                 pending.push((inner, format!("{path} {name}").trim().to_owned()));
             }
-            expected.retain(|name| !text.split([' ', ',', '\n']).any(|word| word == name));
+            expected.retain(|name| {
+                !text
+                    .split([' ', ',', '\n', '[', '='])
+                    .any(|word| word == name)
+            });
             let is_wide = text.lines().any(|line| line.chars().count() > 80);
             if is_wide || text.lines().count() > 24 || !expected.is_empty() {
                 wrong.push(format!(

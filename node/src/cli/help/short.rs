@@ -56,19 +56,39 @@ pub(super) fn render(command: &Command, path: &str, usage: &str) -> String {
             )
         })
     });
-    for (index, argument) in arguments.into_iter().enumerate() {
-        let mut rows = row(&label(argument), COLUMN, &summary(argument));
-        if index == 0 && command.has_subcommands() {
-            rows.insert(0, String::new());
-        }
-        if lines.len() + rows.len() + end.len() > HEIGHT {
-            break;
-        }
-        lines.extend(rows);
+    if command.has_subcommands() {
+        lines.push(String::new());
     }
+    let space = HEIGHT.saturating_sub(lines.len() + end.len());
+    let names_all = common.is_empty() && !command.has_subcommands();
+    lines.extend(options(&arguments, space, names_all));
     lines.extend(end);
     lines.dedup_by(|one, other| one.is_empty() && other.is_empty());
     lines.join("\n") + "\n"
+}
+
+/// Describes as many of `arguments` as fit in `space` lines. With `names_all`, it leaves space to name the others.
+fn options(arguments: &[&Arg], space: usize, names_all: bool) -> Vec<String> {
+    let render = |count: usize| {
+        let (described, others) = arguments.split_at(count);
+        let rows = described
+            .iter()
+            .flat_map(|argument| row(&label(argument), COLUMN, &summary(argument)));
+        let mut lines = Vec::from_iter(rows);
+        let names = Vec::from_iter(
+            others
+                .iter()
+                .filter_map(|other| Some(format!("--{}", other.get_long()?))),
+        );
+        if names_all && !names.is_empty() {
+            lines.extend(row("  Also:", 8, &names.join(", ")));
+        }
+        lines
+    };
+    let mut layouts = (0..=arguments.len()).rev().map(render);
+    layouts
+        .find(|lines| lines.len() <= space)
+        .unwrap_or_default()
 }
 
 fn subcommands(command: &Command, path: &str) -> Vec<String> {
