@@ -6,6 +6,7 @@ import { existsSync, writeFileSync } from 'node:fs';
 
 import { browse, tools } from './browser.mjs';
 import { ask, cli, end, sharedPath, start, until } from './cluster.mjs';
+import { mockVms } from './mock-vms.mjs';
 import { HOSTILE, audit, check, finish, focused, go, heading, live, messages, open, press, shows, tab } from './page.mjs';
 import { greeting, update, zrle } from './rfb-messages.mjs';
 
@@ -126,10 +127,14 @@ async function stoppedVm(context, address) {
   await fill(page, 'memory', '0.125');
   await select(page, 'image', { index: 0 });
   await select(page, 'firmware', 'bios');
+  await shows(page, 'form .note', 'nobody can log in');
   await inspect(page, 'new-vm');
+  await fill(page, 'password', 'secret');
+  await gone(page, 'form .note');
   await select(page, 'node', { label: 'alpha' });
   const [request] = await Promise.all([page.waitForRequest(/\/v1\/guests$/), press(page, 'Create and start')]);
-  const { firmware, boot, disks } = request.postDataJSON();
+  const { firmware, boot, disks, guest_agent: hasAgent } = request.postDataJSON();
+  check('a VM from an image gets the guest agent\'s channel', hasAgent);
   check('a BIOS VM has no UEFI variables', firmware === 'bios' && !boot && disks.map(({ id }) => id).join() === 'system,seed');
   await page.close();
 }
@@ -261,6 +266,94 @@ async function firmwareScreen(context, address) {
 }
 
 /** @type {Check} */
+async function manyAtOnce(context, address) {
+  const names = ['lot-1', 'lot-2', 'lot-10'];
+  for (const name of names) await ask('POST', '/v1/guests', { name, memory_bytes: MEMORY, start: name === 'lot-1', labels: { 'stop-grace': '1', old: 'yes' } });
+  const page = await open(context, address, '#/guests?q=lot-');
+  const read = async () => (await ask('GET', '/v1/guests')).items.filter(({ name }) => names.includes(name));
+  /** @type {(verb: string, summary: string, prepare?: () => Promise<unknown>) => Promise<string>} */
+  async function act(verb, summary, prepare) {
+    await press(page, verb);
+    await prepare?.();
+    await page.locator('dialog form button').last().click();
+    const found = await page.locator('dialog .summary').innerText(), text = await page.locator('dialog').innerText();
+    check(`${verb}: ${summary}`, found.trim() === summary, found.trim() === summary ? '' : text);
+    return text;
+  }
+  const close = () => press(page, 'Close');
+
+  await shows(page, 'tbody th', 'lot-10');
+  for (const key of ['j', 'Space', 'Shift+ArrowDown']) await page.keyboard.press(key);
+  await shows(page, '.selection', '2 selected');
+  check('the keyboard selects rows', (await page.locator('tr:has(:checked) th').allTextContents()).join() === 'lot-1,lot-2');
+  await act('Enable HA', '2 given HA.', () => fill(page, 'priority', '7')).then(close);
+  await press(page, 'Select all 3');
+  await act('Enable HA', '1 given HA, 2 already had HA.').then(close);
+  check('a VM that has HA keeps its priority', (await read()).map((vm) => vm.failover.restart.priority).sort().join() === '0,7,7');
+  await act('Disable HA', '3 left without HA.').then(close);
+  await act('Edit labels', '3 labeled.', async () => {
+    await fill(page, 'set', 'tier=db');
+    await fill(page, 'remove', 'old');
+  }).then(close);
+  check('other labels are kept', (await read()).every(({ labels }) => Object.keys(labels).sort().join() === 'stop-grace,tier'));
+
+  await act('Reboot', '1 rebooted, 2 failed.', () => shows(page, 'dialog', /grace period of 1 s, the VM is forced off.*2 VMs are stopped/));
+  await inspect(page, 'bulk-result');
+  await press(page, 'Start lot-2');
+  await page.locator('dialog form button').last().click();
+  await shows(page, 'dialog .summary', '1 started');
+  check('a suggested fix is a button', (await ask('GET', '/v1/guests/lot-2')).state === 'running' && !(await page.locator('dialog').first().innerText()).includes('godwit'));
+  for (let n = 0; n < 2; n += 1) await page.getByRole('button', { name: 'Close' }).last().click();
+  await act('Start', '1 started, 2 already running.').then(close);
+  const away = (await read()).filter(({ node }) => node.name !== 'bravo').length;
+  await act('Migrate', away === 3 ? '3 migrated.' : `${away} migrated, ${3 - away} already on that node.`, () => select(page, 'target', { label: 'bravo' })).then(close);
+  check('all are on the target', (await read()).every(({ node }) => node.name === 'bravo'));
+  await act('Stop', '3 stopped.').then(close);
+  await ask('PUT', '/v1/guests/lot-2/delete-protection', { enabled: true });
+  const text = await act('Delete', '2 deleted, 1 failed.');
+  check('a failure has its cause, and spares the others', text.includes('protected against deletion') && (await read()).map(({ name }) => name).join() === 'lot-2');
+  await page.getByRole('link', { name: 'the settings of lot-2' }).click();
+  await heading(page, 'lot-2');
+
+  await go(page, '#/guests/lot-2');
+  await confirm(page, 'Edit the description', 'Save description', `${HOSTILE} \`godwit vm start\``);
+  await shows(page, '.facts', `${HOSTILE} \`godwit vm start\``);
+  check('a description is edited, and stays text', !(await page.locator('img, .facts button.inline').count()));
+  await page.close();
+}
+
+/** @type {Check} */
+async function vmList(context, address) {
+  const page = await tab(context);
+  await page.setViewportSize({ width: 1440, height: 900 });
+  await mockVms(page, 12);
+  await page.goto(`${address}#/guests`);
+  await shows(page, '.c-address', '192.0.2.');
+  /** @type {(what: string, names: string) => Promise<void>} */
+  async function lists(what, names) {
+    const listed = async () => (await page.locator('tbody th').allTextContents()).map((name) => name.slice(3)).join();
+    check(`the VM list: ${what}`, await until(what, async () => await listed() === names, 10_000).catch(() => false), await listed());
+  }
+  const filters = {
+    '10.86.0.4': '4', 'address:192.0.2.1': '1,11', unprotected: '1,4,7,10', 'ha:protected backup>6h': '8,11', 'backup:never': '0,6', 'backup:failed': '5,10',
+    'disk>=11M': '11', 'net>9k tier=db': '0,2', 'disk>lots': '', 'constructor=x': '',
+  };
+  for (const [typed, names] of Object.entries(filters)) {
+    await page.getByLabel('Filter VMs').fill(typed);
+    await lists(typed, names);
+  }
+  await page.getByLabel('Filter VMs').fill('tier=db');
+  const orders = { Disk: '10,8,6,4,2,0', Address: '0,2,4,6,8,10', 'Last backup': '0,6,10,8,4,2', Network: '0,2,4,6,8,10', Protection: '0,6,2,8,4,10' };
+  for (const [title, names] of Object.entries(orders)) {
+    await press(page, title);
+    await lists(`by ${title}`, names);
+  }
+  await page.getByLabel('Select all VMs that match').check();
+  await inspect(page, 'vm-list');
+  await page.close();
+}
+
+/** @type {Check} */
 async function operations(context, address) {
   // A drain cannot finish while a VM has no other node to go to.
   await ask('POST', '/v1/guests', { name: 'anchor', memory_bytes: MEMORY, node: 'alpha' });
@@ -289,7 +382,7 @@ try {
   await live(page);
   await page.close();
   const wanted = process.argv.slice(2);
-  for (const part of [stoppedVm, runningVm, screenInput, firmwareScreen, operations].filter(({ name }) => !wanted.length || wanted.includes(name))) {
+  for (const part of [stoppedVm, runningVm, screenInput, firmwareScreen, manyAtOnce, vmList, operations].filter(({ name }) => !wanted.length || wanted.includes(name))) {
     await part(context, address.split('#')[0]).catch(async (error) => {
       const shown = await context.pages().at(-1)?.locator('main').innerText();
       const events = (await ask('GET', '/v1/events?limit=20')).items.map(({ message }) => message);

@@ -199,19 +199,26 @@ async function checkVmDetails(context, address) {
   await page.close();
 }
 
-/** A real upgrade is too short to look at, and the other two states need a second binary and a broken cgroup. */
+/** A real upgrade is too short to look at, and the other states need a second binary, a broken cgroup and a full disk. */
 async function checkVmWarnings(context, address) {
   const guest = await ask('GET', '/v1/guests/tuned');
   const page = await tab(context);
   const upgrading = { ...guest, moving: { migration: guest.id, target: guest.node } };
   await page.route('**/v1/guests?*', (route) => route.fulfill({ json: { items: [upgrading] } }));
   await page.route(`**/v1/guests/${guest.id}?*`, (route) => route.fulfill({ json: upgrading }));
-  const usage = { type: 'usage', nodes: {}, guests: { [guest.id]: { resident_bytes: 0, outdated: true, limits_error: HOSTILE } } };
+  const { id: pool, nodes: members } = await ask('GET', '/v1/pools/default');
+  const nodes = Object.fromEntries(members.map(({ id, name }) =>
+    [id, { available_bytes: 0, load_permille: 0, pools: [{ pool, total_bytes: 100 * 2 ** 30, free_bytes: (name === 'bravo' ? 1 : 90) * 2 ** 30 }] }]));
+  const usage = { type: 'usage', nodes, guests: { [guest.id]: { resident_bytes: 0, outdated: true, limits_error: HOSTILE } } };
   await page.routeWebSocket(/\/v1\/usage/, (socket) => socket.send(JSON.stringify(usage)));
   await page.goto(`${address}#/guests/tuned`);
   await shows(page, '.title', /Upgrading in place on alpha.*old version/);
   await shows(page, '.note.warn', HOSTILE);
   await audit(page, 'a VM with warnings');
+  await go(page, '#/admin/pools');
+  await shows(page, '.pool-space li:first-child.bad', /bravo.*Nearly full: 1.GiB free of 100.GiB/);
+  check('only the full node of a pool stands out', (await page.locator('.pool-space .bad:is(li)').count()) === 1);
+  await audit(page, 'the pools');
   await go(page, '#/');
   check('a VM that is upgrading is drawn once', (await page.locator('a.berth').count()) === 1 && !(await page.locator('a.berth:is(.leaves, .comes)').count()));
   await page.close();
@@ -327,6 +334,12 @@ async function checkBackups(context, address) {
   await fill({ name: 'shelf', location: sharedPath('repository'), password: 'secret', repeated: 'secret' });
   await press(page, 'Create target');
   await shows(page, '.rows b', 'shelf');
+  const { id } = await ask('POST', '/v1/backup-schedules', { name: 'nightly', target: 'shelf', guests: { app: 'none' }, at: ['02:00'], days: ['mon'], keep: { monthly: 3 } });
+  await page.getByRole('link', { name: 'Edit schedule nightly' }).click();
+  await fill({ at: '03:30' });
+  await press(page, 'Save');
+  await shows(page, '.rows li', /app=none.*On mon at 03:30 \(UTC\); keeps 3 monthly/);
+  check('a schedule is edited in place', (await ask('GET', '/v1/backup-schedules/nightly')).id === id);
   await go(page, '#/guests/tuned/snapshots');
   await press(page, 'Back up now');
   await succeeds('Backup of tuned');
@@ -349,6 +362,17 @@ async function checkBackups(context, address) {
   await press(page, 'Enable the guest agent');
   await page.getByRole('button', { name: 'Disable the guest agent' }).waitFor();
   check('the guest agent can be enabled', (await ask('GET', '/v1/guests/tuned-restored')).guest_agent);
+
+  await go(page, '#/guests?q=tuned-restored');
+  await page.getByLabel('Select tuned-restored').check();
+  await press(page, 'Back up');
+  await shows(page, 'dialog select', 'shelf');
+  await press(page, 'Back up tuned-restored');
+  await shows(page, 'dialog .summary', '1 backed up');
+  await press(page, 'Close');
+  await page.getByLabel('Filter VMs').fill('backup<1h');
+  await shows(page, '.choice small', /^2$/);
+  check('the VM list starts a backup, and finds it', true);
 
   await go(page, '#/volumes');
   await checkExports(page, await ask('GET', '/v1/volumes/tuned-restored-disk0'));

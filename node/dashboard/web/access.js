@@ -35,7 +35,7 @@ export const isSelected = ({ name }) => !access.selected || projectOf(name) === 
 const RESTRICTED = [
   [/^(nodes\/|rules$)/, () => may('viewer')],
   [/^new\/rule$/, () => may('operator')],
-  [/^new\/(backup-|node$)/, () => may('admin')],
+  [/^new\/(backup-|node$)|^backup-schedules\//, () => may('admin')],
   [/^admin\/(notifications|settings)/, () => may('viewer')],
   [/^admin\/(identities|audit)/, () => maySomewhere('admin')],
   [/^admin\/security-groups\//, mayCreate],

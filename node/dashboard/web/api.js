@@ -2,6 +2,8 @@
 //
 // A browser opens only six other connections to one server, for all its tabs together: streams would take them all.
 
+import { subjectsOf } from './advice.js';
+
 /** What a request failed with: the API's `Failure` document. */
 export class Failure extends Error {
   constructor(document, status) {
@@ -60,7 +62,7 @@ async function request(method, path, body) {
     await forget();
   }
   const told = await answer.json().catch(() => ({ message: `the server returned HTTP ${answer.status}` }));
-  throw new Failure(told, answer.status);
+  throw new Failure({ ...told, subjects: subjectsOf(path) }, answer.status);
 }
 
 export const get = async (path) => (await request('GET', path)).json();

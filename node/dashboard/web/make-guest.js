@@ -4,6 +4,7 @@
 import { Failure, send } from './api.js';
 import { GIB } from './form.js';
 import { localName } from './format.js';
+import { db } from './store.js';
 
 /** The least size of a disk with a system, unless another one is asked for. */
 const SMALLEST = 10 * GIB;
@@ -20,6 +21,7 @@ export function requestFor({ name, vcpus, memory, labels, failover, standby, net
     name, vcpus, memory_bytes: memory, failover, ...boot,
     labels: image ? { image: localName(image.name), ...labels } : labels,
     networks: network ? [{ network }] : [],
+    ...(image && db.cluster.feature_level >= 3 ? { guest_agent: true } : {}),
     ...(standby ? { standby } : {}),
     ...(node ? { node } : {}),
   };

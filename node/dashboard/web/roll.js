@@ -1,6 +1,7 @@
 // A rolling maintenance. Each node that it has yet to complete has a label `DRIVER.STEP` (control-plane/src/state/roll/label.rs).
 // Its record has no steps per node, and a roll that the CLI carries out has no record (OPS-02).
 
+import { advice } from './advice.js';
 import { h } from './dom.js';
 import { records } from './operation.js';
 import { db } from './store.js';
@@ -25,7 +26,7 @@ export function roll() {
   const waiting = nodes.filter((node) => !describe(node));
   return h('section', { key: 'roll', class: 'note roll', 'aria-labelledby': 'roll' }, icon(hasStopped ? 'warn' : 'move'), h('div', {},
     h('h2', { id: 'roll' }, hasStopped ? 'Rolling maintenance has stopped' : 'Rolling maintenance'),
-    (record?.waits_for ?? []).map((reason) => h('p', {}, sentence(reason))),
+    (record?.waits_for ?? []).map((reason) => h('p', {}, advice(sentence(reason)))),
     nodes.filter(describe).map((node) => h('p', {}, link('node', node), `: ${describe(node)}`)),
     waiting.length ? h('p', {}, 'Waiting: ', waiting.map((node, n) => [n ? ', ' : '', link('node', node)])) : null));
 }

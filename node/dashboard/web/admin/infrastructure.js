@@ -1,11 +1,13 @@
 // Pools, networks and security groups.
 
-import { isSelected, may, mayOperate } from '../access.js';
+import { isMember, isSelected, may, mayOperate } from '../access.js';
+import { advice } from '../advice.js';
 import { send } from '../api.js';
 import { h } from '../dom.js';
 import { bytes, list } from '../format.js';
 import { labelTags } from '../ui.js';
 import { COUNT, FILE, GIBIBYTES, LABELS, LIST, TEXT, field, oneOf } from './fields.js';
+import { poolSpace } from './pool-space.js';
 import { deletion, panels } from './resource.js';
 
 /** @typedef {import('./fields.js').Item} Item */
@@ -46,7 +48,11 @@ export const pools = panels({
   columns: {
     Type: (pool) => [POOL_KINDS[kindOf(pool)], h('small', {}, poolFeatures(pool))],
     Storage: (pool) => (pool.size_bytes ? `${bytes(pool.size_bytes)} per node` : pool.path || '–'),
-    Nodes: (pool) => [nodeNames(pool), pool.status?.map(({ node, failure }) => failure && h('small', { class: 'bad' }, `Failed on ${node.name}: ${failure.message}; ${failure.fix}`))],
+    Space: (pool) => [
+      // Members of projects cannot see the use of hosts.
+      isMember() || !pool.nodes.length ? ['Nodes: ', nodeNames(pool)] : poolSpace(pool),
+      pool.status?.map(({ node, failure }) => failure && h('small', { class: 'bad' }, advice(`Failed on ${node.name}: ${[failure.message, failure.fix].filter(Boolean).join('; ')}`))),
+    ],
   },
   mayChange: () => may('admin'),
   create: {
@@ -59,7 +65,7 @@ export const pools = panels({
     fields: (_, pool) => POOL_OPTIONS[kindOf(pool)],
     save: (path, changes) => (changes.ceph ? send('PUT', `${path}/ceph`, changes.ceph) : send('PUT', `${path}/options`, changes)),
   },
-  actions: [deletion('Only a pool without volumes can be deleted.')],
+  actions: [deletion('Only a pool without volumes can be deleted. Its retained copies can no longer be restored. A directory is kept, and so is a pool’s file that still has data.')],
 });
 
 const NEW_NETWORK = {

@@ -1,6 +1,7 @@
 // Backup targets, schedules, the VMs whose last backup failed, and recent jobs.
 
 import { isSelected, may } from '../access.js';
+import { advice } from '../advice.js';
 import { h } from '../dom.js';
 import { count, dateTime, span } from '../format.js';
 import { jobList, startJob } from '../jobs.js';
@@ -15,7 +16,7 @@ const MAX_FAILURES = 20;
 
 /** @type {(target: Target) => Promise<void>} */
 async function removeTarget(target) {
-  const sure = await ask({ title: `Delete target ${target.name}?`, text: 'The repository and its backups are kept. You need its password to add it again.', yes: 'Delete target', danger: true });
+  const sure = await ask({ title: `Delete target ${target.name}?`, text: 'The repository and its backups are kept, but the cluster forgets its password, which you need to add it again. A target that a schedule or a job uses is not deleted.', yes: 'Delete target', danger: true });
   if (sure !== null) act('DELETE', `/v1/backup-targets/${target.id}`, null, `Deleted target ${target.name}`);
 }
 
@@ -31,7 +32,7 @@ const hasLost = (target) => (db.cluster.problems ?? []).some(({ kind, affected }
 
 /** @type {(schedule: Schedule) => Promise<void>} */
 async function removeSchedule(schedule) {
-  const sure = await ask({ title: `Delete schedule ${schedule.name}?`, text: 'It will make no more backups. Its existing backups are kept.', yes: 'Delete schedule', danger: true });
+  const sure = await ask({ title: `Delete schedule ${schedule.name}?`, text: 'It will make no more backups. Its existing backups are kept until you delete them: no other schedule does that.', yes: 'Delete schedule', danger: true });
   if (sure !== null) act('DELETE', `/v1/backup-schedules/${schedule.id}`, null, `Deleted schedule ${schedule.name}`);
 }
 
@@ -61,7 +62,9 @@ function scheduleRow(schedule) {
         h('span', { class: schedule.selected ? '' : 'warn' }, `(${count(schedule.selected, 'VM')})`), ' to ', link('target', schedule.target)),
       h('small', {}, `${days.length ? `On ${days.join(', ')}` : 'Daily'} at ${at.join(', ')} (${schedule.time_zone}); keeps ${keep.join(', ') || 'all backups'}`),
       next ? h('small', {}, `Next run: ${dateTime(next)}, ${wait > 0 ? `in ${span(Math.ceil(wait / 60_000) * 60_000)}` : 'due now'}`) : null),
-    may('admin') && button('Delete', () => removeSchedule(schedule), { 'aria-label': `Delete schedule ${schedule.name}` }));
+    may('admin') && h('span', { class: 'buttons' },
+      h('a', { class: 'button', href: `#/backup-schedules/${schedule.id}`, 'aria-label': `Edit schedule ${schedule.name}` }, 'Edit'),
+      button('Delete', () => removeSchedule(schedule), { 'aria-label': `Delete schedule ${schedule.name}` })));
 }
 
 /** @returns {Node | null} */
@@ -70,7 +73,7 @@ function failures() {
   if (!failing.length) return null;
   return h('section', { key: 'failures', 'aria-labelledby': 'failures' }, h('h2', { id: 'failures' }, 'Failed backups'),
     h('ul', { class: 'rows' }, failing.slice(0, MAX_FAILURES).map((guest) => h('li', { key: guest.id }, icon('warn'),
-      h('div', {}, link('snapshots', guest), h('p', {}, sentence(guest.backup.last_error)), h('small', {}, 'Last good backup: ', lastBackup(guest)))))),
+      h('div', {}, link('snapshots', guest), h('p', {}, advice(sentence(guest.backup.last_error), [{ kind: 'guest', id: guest.id }])), h('small', {}, 'Last good backup: ', lastBackup(guest)))))),
     failing.length > MAX_FAILURES ? h('p', { class: 'more' }, `${failing.length - MAX_FAILURES} more`) : null);
 }
 
@@ -97,7 +100,7 @@ export default function backups() {
             h('section', { key: 'targets', 'aria-labelledby': 'targets' }, h('h2', { id: 'targets' }, 'Targets'),
               targets.length ? h('ul', { class: 'rows actions' }, targets.map(targetRow)) : h('p', { class: 'empty' }, 'No targets yet.')),
             may('viewer') && h('section', { key: 'schedules', 'aria-labelledby': 'schedules' }, h('h2', { id: 'schedules' }, 'Schedules'),
-              db['backup-schedules'].size ? h('ul', { class: 'rows' }, byName(db['backup-schedules']).map(scheduleRow)) : h('p', { class: 'empty' }, 'No schedules yet.')),
+              db['backup-schedules'].size ? h('ul', { class: 'rows actions' }, byName(db['backup-schedules']).map(scheduleRow)) : h('p', { class: 'empty' }, 'No schedules yet.')),
             may('admin') && clusterItself()),
           h('section', { class: 'aside', 'aria-labelledby': 'jobs' }, h('h2', { id: 'jobs' }, 'Recent jobs'), jobs([...db.jobs.values()].filter(isSelected)))));
     },

@@ -1,6 +1,7 @@
 // A drain: first as a plan that can be read and refused, then the same rows as they are done.
 
 import { may } from '../access.js';
+import { advice } from '../advice.js';
 import * as api from '../api.js';
 import { h } from '../dom.js';
 import { drainPreparation } from '../drain-preparation.js';
@@ -85,8 +86,8 @@ export default function drain([name]) {
   const held = (blockers) => blockers.length ? h('section', { class: 'blocked', 'aria-labelledby': 'blocked' },
     h('h2', { id: 'blocked' }, icon('warn'), `${count(blockers.length, 'VM')} cannot be migrated`),
     blockers.map(({ guest, failure }) => h('article', { key: guest.id }, h('h3', {}, link('guest', guest)),
-      h('div', {}, failure.fix ? h('p', {}, h('strong', {}, 'Suggested fix: '), failure.fix, '.') : null,
-        h('details', {}, h('summary', {}, 'Why no node can run this VM'), h('ul', {}, failure.causes.map((cause) => h('li', {}, cause)))))))) : null;
+      h('div', {}, failure.fix ? h('p', {}, h('strong', {}, 'Suggested fix: '), advice(failure.fix, [{ kind: 'guest', id: guest.id }]), '.') : null,
+        h('details', {}, h('summary', {}, 'Why no node can run this VM'), h('ul', {}, failure.causes.map((cause) => h('li', {}, advice(cause))))))))) : null;
 
   /** The strips of the other nodes with everybody where the plan puts them. */
   function afterwards(one, plan) {
@@ -194,7 +195,7 @@ export default function drain([name]) {
         isDrained ? null : survival(plan, one),
         held(blockers),
         operation ? null : preparation.section(one),
-        (running ? (operation.volume_blockers ?? []).map((one) => one.failure.message) : plan.warnings ?? []).map((text) => h('p', { class: 'warn' }, text)),
+        (running ? (operation.volume_blockers ?? []).map((one) => one.failure.message) : plan.warnings ?? []).map((text) => h('p', { class: 'warn' }, advice(text, [{ kind: 'node', id: one.id }]))),
         h('div', { class: 'columns even' }, steps(plan, one, moves), plan.steps.length && !isDrained ? afterwards(one, plan) : null));
     },
   };

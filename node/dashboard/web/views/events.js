@@ -1,6 +1,7 @@
 // What happened and who did it, and the tasks in progress.
 
 import { may } from '../access.js';
+import { advice } from '../advice.js';
 import { h } from '../dom.js';
 import { ago, dayOf, span, timeOfDay } from '../format.js';
 import { entryText, fold } from '../event-log.js';
@@ -73,11 +74,12 @@ export default function events() {
   };
 }
 
+/** A suggestion at the end of the text stays outside the link, because it may have links of its own. */
 function row(entry) {
   const { first, event } = entry;
-  const href = where(event.object), text = entryText(entry);
+  const href = where(event.object), [, fact, rest] = /^(.*?)(;[^;]*`.*)?$/s.exec(entryText(entry));
   return h('li', { key: `${first.revision}${first.message}` },
     h('time', { datetime: event.at, title: `${event.at}, revision ${event.revision}` }, timeOfDay(Date.parse(event.at))),
-    icon(TONES[event.event] ?? 'off'), h('span', { class: 'what' }, href && entry.steps[0].event !== 'failed-over' ? h('a', { href }, text) : text),
+    icon(TONES[event.event] ?? 'off'), h('span', { class: 'what' }, href && entry.steps[0].event !== 'failed-over' ? h('a', { href }, fact) : fact, rest && advice(rest, [event.object])),
     h('span', { class: `actor ${isPerson(first.actor) ? 'person' : ''}` }, first.actor));
 }

@@ -1,6 +1,7 @@
 // A guest: where it is and why, where else it could go and what speaks against that, its moves, and the tabs for the rest.
 
 import { isMember, may, mayOperate } from '../access.js';
+import { advice } from '../advice.js';
 import * as api from '../api.js';
 import { h } from '../dom.js';
 import { ago, bytes, count, cpus, percent, rate, span } from '../format.js';
@@ -11,7 +12,8 @@ import { openScreen } from '../screen/viewer.js';
 import { agentReport, backupError, clone, lastBackup, snapshotViews } from '../snapshots.js';
 import { changed, db, learn } from '../store.js';
 import { act, assessment, bar, button, datedState, fact, failed, icon, isInPlace, link, stateOf, to } from '../ui.js';
-import { identityFacts, isUp, pendingNote, powerButtons } from '../vm/controls.js';
+import { nicAddresses } from '../vm/columns.js';
+import { identityFacts, isUp, pendingNote, powerButtons, upgradeButton } from '../vm/controls.js';
 import { standbyFacts } from '../vm/standby.js';
 import { hardwareTab } from '../vm/hardware.js';
 import { serialLog } from '../vm/serial-log.js';
@@ -20,6 +22,10 @@ import { guestMemoryFacts } from '../vm/size.js';
 import { since, why } from './overview.js';
 
 const VERDICTS = { chosen: ['ok', 'Best fit'], fits: ['', 'Eligible'], rejected: ['no', 'Not eligible'] };
+
+/** @type {(guest: {id: string}) => import('../advice.js').Subject[]} */
+const about = ({ id }) => [{ kind: 'guest', id }];
+const note = (text, guest) => h('p', { class: 'note warn' }, icon('warn'), h('span', {}, advice(text, about(guest))));
 
 /** How it came to be where it is, from the last thing that put it there. */
 function whyHere(guest) {
@@ -101,7 +107,7 @@ export default function guest([name, tab = 'placement']) {
     const rank = (verdict) => (verdict.id === one.node?.id ? 0 : { chosen: 1, fits: 2, rejected: 3 }[verdict.verdict]);
     const rows = [...nodes].sort((a, b) => rank(a) - rank(b) || a.name.localeCompare(b.name, 'en', { numeric: true }));
     return [
-      remedies.length ? h('p', { class: 'note warn' }, 'No other node can run this VM. Suggested fix: ', remedies.join('; or '), '.') : null,
+      remedies.length ? note(`No other node can run this VM. Suggested fix: ${remedies.join('; or ')}.`, one) : null,
       h('ul', { class: 'verdicts' }, rows.map((verdict) => {
         const here = verdict.id === one.node?.id;
         const node = db.nodes.get(verdict.id);
@@ -110,7 +116,7 @@ export default function guest([name, tab = 'placement']) {
         const can = may('operator') && !here && verdict.verdict !== 'rejected' && !one.moving && one.state === 'running';
         return h('li', { key: verdict.id, class: `v-${tone}` },
           h('a', { href: to.node(verdict) }, verdict.name), h('span', { class: 'word' }, word),
-          h('div', { class: 'reasons' }, here ? h('p', {}, whyHere(one)) : verdict.reasons.map((reason) => h('p', {}, reason))),
+          h('div', { class: 'reasons' }, here ? h('p', {}, whyHere(one)) : verdict.reasons.map((reason) => h('p', {}, advice(reason, about(one))))),
           node && then <= 1 ? h('span', { class: 'then' }, bar(then, `${percent(then)} of node memory allocated`), h('small', {}, here ? `${percent(then)} allocated` : `${percent(then)} with this VM`)) : h('span', { class: 'then' }),
           can ? button('Migrate', () => move(verdict), { 'aria-label': `Migrate to ${verdict.name}` }) : h('span', {}));
       }))];
@@ -125,12 +131,11 @@ export default function guest([name, tab = 'placement']) {
       h('small', {}, `${why(move)}, ${ago(since(move.created))}`)))));
   }
 
-  function about(one) {
+  function details(one) {
     const used = db.usage.guests[one.id];
     const restart = one.failover.restart;
     const { disks, protection } = view.current ?? one;
     return h('dl', { class: 'facts list' },
-      one.description ? fact('Description', one.description) : null,
       identityFacts(one),
       used ? [
         fact('CPU usage', used.processor_permille === undefined ? '–' : percent(used.processor_permille / 1000 / one.vcpus), h('small', {}, `of ${count(one.vcpus, 'vCPU')}`)),
@@ -145,7 +150,7 @@ export default function guest([name, tab = 'placement']) {
       TUNING.map(([key, name, format]) => (one.tuning?.[key] === undefined ? null : fact(name, format(one.tuning[key])))),
       fact('Labels', Object.entries(one.labels).map(([key, value]) => h('a', { class: 'label', href: `#/guests?q=${encodeURIComponent(`${key}=${value}`)}` }, h('span', {}, `${key}=`), value))),
       disks.map((disk) => fact(disk.id, disk.volume.name, disk.read_only ? h('small', {}, disk.cdrom ? 'CD-ROM' : 'read-only') : null, disk.replication ? replicas(disk.replication, true) : null)),
-      one.networks.map((card) => fact(card.id, card.network.name, [card.address, card.mac].map((address) => address && h('div', { class: 'mono' }, address)))),
+      one.networks.map((card) => fact(card.id, card.network.name, [...nicAddresses(one, card), card.mac].map((address) => h('div', { class: 'mono' }, address)))),
       agent(one),
       one.backup ? fact('Last good backup', lastBackup(one)) : null,
       fact('ID', h('span', { class: 'mono' }, one.id)));
@@ -167,7 +172,7 @@ export default function guest([name, tab = 'placement']) {
       h('div', {}, snapshots.activeJobs(one), !isMember() && h('section', { 'aria-labelledby': 'where' }, h('h2', { id: 'where' }, one.node ? 'Current node and migration targets' : 'Placement preview'), placement(one)),
         charts(),
         h('section', { 'aria-labelledby': 'moves' }, h('h2', { id: 'moves' }, 'Migrations'), past(one))),
-      h('section', { class: 'aside', 'aria-labelledby': 'about' }, h('h2', { id: 'about' }, 'Details'), about(one)));
+      h('section', { class: 'aside', 'aria-labelledby': 'about' }, h('h2', { id: 'about' }, 'Details'), details(one)));
   }
 
   return {
@@ -195,14 +200,14 @@ export default function guest([name, tab = 'placement']) {
       return h('div', { class: 'page' },
         h('p', { class: 'up' }, h('a', { href: '#/guests' }, 'VMs')),
         h('header', { class: 'title' }, h('div', {}, h('h1', { tabindex: -1 }, one.name), h('p', {}, datedState(stateOf(one), one), ' ', place,
-          used?.outdated ? [' ', h('span', { class: 'label warn', title: 'The VM does not run the installed binary. Run `godwit cluster upgrade`.' }, 'old version')] : null)),
+          used?.outdated ? [' ', h('span', { class: 'label warn', title: 'The VM does not run the installed binary' }, 'old version'), upgradeButton(one)] : null)),
           h('div', { class: 'buttons' },
             one.moving ? h('a', { class: 'button', href: `#/moves/${one.moving.migration}` }, 'View migration') : null,
             !mayOperate(one) ? null : button('Clone', () => clone(one)),
             mayOperate(one) && powerButtons(one))),
-        one.failure ? failed(one.failure) : null,
-        one.stall ? failed(one.stall) : null,
-        used?.limits_error ? h('p', { key: 'limits', class: 'note warn' }, icon('warn'), `Limits are not in effect: ${used.limits_error}`) : null,
+        one.failure ? failed(one.failure, about(one)) : null,
+        one.stall ? failed(one.stall, about(one)) : null,
+        used?.limits_error ? note(`Limits are not in effect: ${used.limits_error}`, one) : null,
         backupError(one),
         pendingNote(one),
         h('nav', { class: 'tabs', 'aria-label': one.name }, TABS.filter(([id]) => mayUse(one, id)).map(([id, text]) =>

@@ -1,6 +1,7 @@
 // Images, and the uploads and pulls that create them.
 
 import { isSelected, mayOperate } from '../access.js';
+import { advice, suggestedFix } from '../advice.js';
 import { h } from '../dom.js';
 import { bytes, dateTime } from '../format.js';
 import { db, need, poller } from '../store.js';
@@ -38,8 +39,8 @@ function transferRow({ id, name, source, phase, done_bytes: done, total_bytes: t
   return h('li', { key: id ?? name }, icon(isRunning ? 'move' : error ? 'bad' : 'warn'),
     h('div', {}, h('b', {}, name), ` from ${source}`, h('small', {}, PHASES[phase] ?? phase, hasProgress && `: ${amount}`),
       hasProgress && total ? bar(done / total, amount) : null,
-      error && h('p', { class: 'bad' }, [error.message, ...error.causes ?? []].join(': ')), error?.fix && h('p', {}, 'Suggested fix: ', error.fix),
-      warnings.map((warning) => h('p', {}, warning))),
+      error && h('p', { class: 'bad' }, [error.message, ...error.causes ?? []].join(': ')), error && suggestedFix(error),
+      warnings.map((warning) => h('p', {}, advice(warning)))),
     end && button(verb, end, { 'aria-label': `${verb}: ${name}` }));
 }
 

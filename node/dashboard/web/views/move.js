@@ -1,6 +1,7 @@
 // A migration in progress, and its report.
 
 import { may } from '../access.js';
+import { advice } from '../advice.js';
 import * as api from '../api.js';
 import { h, s } from '../dom.js';
 import { ago, bytes, percent, rate, span } from '../format.js';
@@ -75,6 +76,8 @@ function doneIn(line) {
   if (line.eta_late) return 'longer than estimated';
   return line.eta_ms === null ? `at least ${span(line.rest_ms)}` : line.rest_ms < 1000 ? 'under 1 s' : `about ${span(line.rest_ms)}`;
 }
+
+const warning = (text) => h('p', { class: 'note warn' }, h('span', {}, advice(text)));
 
 export default function move([id]) {
   const view = { lines: [], receipt: null, failure: null, cursor: null };
@@ -176,7 +179,7 @@ export default function move([id]) {
             h('tbody', {}, PARTS.map(([key, name, text], n) => h('tr', {}, h('th', { scope: 'row' }, h('i', { class: `swatch part${n}` }), name), h('td', { class: 'n' }, span(downtime[key])), h('td', {}, text))))),
         ] : h('p', {}, 'The VM was never paused.')),
       isInPlace(one) ? null : h('section', { 'aria-labelledby': 'course' }, h('h2', { id: 'course' }, 'Progress'), course(one, linesOf(all), all.total_ms, all.memory_bytes)),
-      isInPlace(one) ? all.warnings.map((text) => h('p', { class: 'note warn' }, text)) : h('section', { 'aria-labelledby': 'sent' }, h('h2', { id: 'sent' }, 'Data transferred'),
+      isInPlace(one) ? all.warnings.map(warning) : h('section', { 'aria-labelledby': 'sent' }, h('h2', { id: 'sent' }, 'Data transferred'),
         h('p', {}, `Sent ${bytes(sent)} for ${bytes(all.memory_bytes)} of memory`, all.disk_bytes ? ` and ${bytes(all.disk_bytes)} of disks` : '', all.throttle_max_percent ? `. The VM was throttled by up to ${percent(all.throttle_max_percent / 100)}` : '', '.'),
         h('dl', { class: 'facts strip small' }, [['raw', 'Uncompressed'], ['zstd', 'Compressed'], ['delta', 'Deltas'], ['unchanged', 'Already on target'], ['references', 'References to disk'], ['zero', 'Zero pages'], ['disks', 'Disks']].filter(([key]) => key in all.bytes).map(([key, name]) => fact(name, bytes(all.bytes[key])))),
         h('div', { class: 'scroll', tabindex: 0, role: 'region', 'aria-label': 'Rounds' }, h('table', { class: 'plain rounds' },
@@ -184,7 +187,7 @@ export default function move([id]) {
           h('tbody', {}, all.rounds.map((round) => h('tr', {}, h('th', { scope: 'row', class: 'n' }, round.round), h('td', { class: 'n' }, span(round.duration_ms)),
             h('td', { class: 'n' }, bytes(Object.values(round.bytes).reduce((a, b) => a + b))), h('td', { class: 'n' }, bytes(round.dirty_pages * PAGE)), h('td', { class: 'n' }, percent(round.throttle_percent / 100)),
             h('td', { class: 'n' }, span(round.predicted_downtime_ms)), h('td', {}, round.reason ? REASONS[round.reason] ?? round.reason : 'handover')))))),
-        all.warnings.map((text) => h('p', { class: 'note warn' }, text))));
+        all.warnings.map(warning)));
   }
 
   let begun = false;
@@ -217,7 +220,7 @@ export default function move([id]) {
           h('p', { class: 'quiet' }, `${why(one)}. `.replace(/^./, (c) => c.toUpperCase()), '')),
         !record.cancelable ? null : h('div', { class: 'buttons' }, button('Cancel migration', () => act('POST', cancelPath('migrations', one.id), null, `Canceled the migration of ${one.guest.name}`)))),
         inPlace ? null : way(one, now),
-        record.failure ? failed(record.failure) : null,
+        record.failure ? failed(record.failure, [{ kind: 'guest', id: one.guest.id }]) : null,
         one.ended || inPlace ? (view.receipt ? receipt(one) : null)
           : now?.phase === 'copying-disks' ? diskCopy(now)
             : [figures(one), course(one, view.lines, (now?.at_ms ?? 0) + (now?.rest_ms ?? 0), db.guests.get(one.guest.id)?.memory_bytes ?? 1)]);

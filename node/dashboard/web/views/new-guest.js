@@ -1,6 +1,7 @@
 // A new guest: what it is to be, and where the scheduler would put it.
 
 import { may, mayOperate } from '../access.js';
+import { advice } from '../advice.js';
 import { send } from '../api.js';
 import { h } from '../dom.js';
 import { choice, entry, form, labels, lines, sizeOf, text } from '../form.js';
@@ -23,6 +24,13 @@ const AUTOMATIC = {
 };
 
 const RANK = { chosen: 0, fits: 1, rejected: 2 };
+
+/** @type {(values: Record<string, string>) => Node | null} */
+function loginWarning({ key, password, network }) {
+  if (password || (key.trim() && network)) return null;
+  const cause = key.trim() ? 'An SSH key needs a network, and there is no password' : 'There is no SSH key and no password';
+  return h('p', { key: 'login', class: 'note warn', role: 'status' }, icon('warn'), `${cause}, so nobody can log in to this VM, unless its image has an account of its own.`);
+}
 
 export default function newGuest(_, query) {
   const values = { vcpus: 1, memory: 1, failover: 'never', firmware: '', key: localStorage.getItem('ssh-key') ?? '' };
@@ -67,7 +75,7 @@ export default function newGuest(_, query) {
     const made = await makeGuest(wanted(), tell);
     learn('guests', made.object);
     if (values.key) localStorage.setItem('ssh-key', values.key);
-    say(made.warnings?.length ? made.warnings.join(' ') : `Created VM ${values.name}`);
+    say(made.warnings?.length ? made.warnings.join(' ') : `Created VM ${values.name}`, null, [{ kind: 'guest', id: made.id }]);
     location.hash = to.guest(made.object ?? wanted());
   };
 
@@ -75,9 +83,9 @@ export default function newGuest(_, query) {
     const { told } = view;
     if (!told) return h('p', { class: 'empty' }, 'Checking placement…');
     return [
-      told.chosen ? null : h('p', { class: 'note warn' }, 'No node can run this VM. ', told.remedies.length ? `Suggested fix: ${told.remedies.join('; or ')}.` : ''),
+      told.chosen ? null : h('p', { class: 'note warn' }, h('span', {}, 'No node can run this VM. ', told.remedies.length ? advice(`Suggested fix: ${told.remedies.join('; or ')}.`) : null)),
       h('ul', { class: 'rows' }, [...told.nodes].sort((a, b) => RANK[a.verdict] - RANK[b.verdict]).map((one) => h('li', { key: one.id }, icon(one.verdict === 'rejected' ? 'bad' : one.verdict === 'chosen' ? 'ok' : 'off'),
-        h('div', {}, h('b', {}, one.name), h('small', {}, one.reasons.join(', ')))))),
+        h('div', {}, h('b', {}, one.name), h('small', {}, advice(one.reasons.join(', '))))))),
     ];
   }
 
@@ -124,7 +132,8 @@ export default function newGuest(_, query) {
               isLocal && values.failover !== 'never' ? (pool.nodes.length < 2 ? `Failover needs a second node with pool ${pool.name}` : 'Its disks get a second replica. The VM is protected once that copy is in sync.') : null),
             entry('Node', choice(values, 'node', [['', 'Automatic (best fit)'], ...pairs(db.nodes).filter(([id]) => !db.nodes.get(id).witness)])),
             entry('Labels', text(values, 'labels', { placeholder: 'app=web tier=front' }), 'Placement rules select VMs by label'),
-            more.render()),
+            more.render(),
+            image && !values.installer ? loginWarning(values) : null),
           h('section', { class: 'aside', 'aria-labelledby': 'place' }, h('h2', { id: 'place' }, 'Placement preview'), placement())));
     },
   };

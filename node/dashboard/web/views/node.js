@@ -1,6 +1,7 @@
 // A node: what it has, who is on it, and what can be done with it.
 
 import { may } from '../access.js';
+import { advice } from '../advice.js';
 import { h } from '../dom.js';
 import { bytes, count, percent } from '../format.js';
 import { aboard, berths } from '../memory-strip.js';
@@ -27,7 +28,7 @@ export default function node([name]) {
       const path = `/v1/nodes/${encodeURIComponent(one.name)}`;
       const reason = one.scheduling.cordoned?.reason;
       const cordon = async () => {
-        const why = await ask({ title: `Cordon ${one.name}?`, text: 'No new VMs will be placed on this node. Existing VMs keep running.', yes: 'Cordon node', input: 'Reason (visible to other users)' });
+        const why = await ask({ title: `Cordon ${one.name}?`, text: 'No VM will start on this node, migrate to it or fail over to it until you uncordon it. Its running VMs keep running.', yes: 'Cordon node', input: 'Reason (visible to other users)' });
         if (why !== null) act('POST', `${path}/cordon`, { reason: why }, `Cordoned ${one.name}`);
       };
       return h('div', { class: 'page' },
@@ -37,7 +38,7 @@ export default function node([name]) {
             may('operator') && now === 'ready' && !one.witness ? button('Cordon', cordon, { title: 'Stop placing new VMs on this node; existing VMs keep running' }) : null,
             may('operator') && now === 'cordoned' ? button('Uncordon', () => act('POST', `${path}/uncordon`, null, `Uncordoned ${one.name}`)) : null,
             one.state === 'ready' ? h('a', { class: 'button primary', href: `${to.node(one)}/drain` }, now === 'draining' ? 'View drain' : 'Plan drain') : null)),
-        (one.conditions ?? []).map(({ message }) => h('p', { class: 'note warn' }, icon('warn'), sentence(message))),
+        (one.conditions ?? []).map(({ message }) => h('p', { class: 'note warn' }, icon('warn'), h('span', {}, advice(sentence(message), [{ kind: 'node', id: one.id }])))),
         roll(),
         one.witness ? null : berths(one, all, usage),
         one.witness ? null : h('dl', { class: 'facts strip' },

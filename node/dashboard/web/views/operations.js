@@ -1,6 +1,7 @@
 // Current and recent operations of all kinds.
 
 import { isSelected } from '../access.js';
+import { advice, suggestedFix } from '../advice.js';
 import { h } from '../dom.js';
 import { ago, count, span } from '../format.js';
 import { db, need, poller } from '../store.js';
@@ -13,10 +14,24 @@ const MAX_POLLED = 12;
 const MAX_SHOWN = 200;
 const MAX_OBJECTS = 6;
 const STATES = { running: ['move', 'Running'], succeeded: ['ok', 'Succeeded'], failed: ['bad', 'Failed'], canceled: ['off', 'Canceled'] };
+const NO_MORE_MIGRATIONS = 'No more migrations begin. Those in progress continue, and VMs that have migrated stay on their new nodes.';
+/** What canceling does, by the operation's kind (docs/guide/operations.md). */
+const CANCELLATION = {
+  migration: 'The VM stays on its current node. After the handover, it is too late.',
+  drain: `${NO_MORE_MIGRATIONS} The node stays cordoned.`,
+  rebalance: NO_MORE_MIGRATIONS,
+  'node-restore': NO_MORE_MIGRATIONS,
+  'drain-preparation': 'The copies that it has made on other nodes are released.',
+  resize: 'The volume keeps its size, unless its file has already grown.',
+  'volume-move': 'The volume returns to its previous pool.',
+  scrub: 'Its repairs are kept. The next backup of the VM reads its disks completely.',
+  roll: 'No more nodes are drained. Those that are drained stay drained until you migrate their VMs back.',
+  upgrade: 'What has been upgraded keeps the new version, and the rest keeps the old one.',
+};
 
 /** @type {(operation: Operation) => Promise<void>} */
-async function cancel({ id, name }) {
-  const sure = await ask({ title: `Cancel ${name}?`, text: 'Its unfinished work is discarded. Completed steps are not undone.', yes: 'Cancel operation', no: 'Keep running', danger: true });
+async function cancel({ id, kind, name }) {
+  const sure = await ask({ title: `Cancel ${name}?`, text: CANCELLATION[kind] ?? 'Its unfinished work is discarded. Completed steps are not undone.', yes: 'Cancel operation', no: 'Keep running', danger: true });
   if (sure !== null) await act('POST', `/v1/operation-records/${id}/cancel`, null, `Requested the cancellation of ${name}`);
 }
 
@@ -38,11 +53,11 @@ function row(operation, live) {
       h('strong', {}, name), operation.objects.filter((object) => object.name !== object.id).slice(0, MAX_OBJECTS).flatMap(subject),
       h('small', {}, facts.filter(Boolean).join(', ')),
       live?.percent === undefined ? null : bar(live.percent / 100, `${live.percent}%`),
-      (live?.waits_for ?? []).map((reason) => h('p', {}, `Waiting: ${reason}`)),
+      (live?.waits_for ?? []).map((reason) => h('p', {}, advice(`Waiting: ${reason}`, operation.objects))),
       operation.skipped_total ? h('p', {}, `${count(operation.skipped_total, 'VM')} did not migrate back:`) : null,
       (operation.skipped_vms ?? []).map((one) => h('p', {}, `${one.guest.name} (${one.reason.replace(/-/g, ' ')})`)),
-      state === 'failed' ? h('p', { class: 'bad' }, sentence([failure.message, ...failure.causes ?? []].join(': '))) : null,
-      state === 'failed' && failure.fix ? h('p', {}, 'Suggested fix: ', failure.fix) : null),
+      state === 'failed' ? h('p', { class: 'bad' }, advice(sentence([failure.message, ...failure.causes ?? []].join(': ')), operation.objects)) : null,
+      state === 'failed' ? suggestedFix(failure, operation.objects) : null),
     (live ?? operation).cancelable ? button('Cancel', () => cancel(operation), { 'aria-label': `Cancel ${name}` }) : null);
 }
 

@@ -1,6 +1,7 @@
 // Is the cluster all right, what is going on, and where is everything?
 
 import { access, isMember, isSelected } from '../access.js';
+import { advice } from '../advice.js';
 import { h } from '../dom.js';
 import { ago, bytes, list, percent, span } from '../format.js';
 import { aboard, berths } from '../memory-strip.js';
@@ -28,8 +29,8 @@ function verdict() {
     return h('section', { class: 'verdict ok' }, icon('ok'), h('div', {}, h('h1', { tabindex: -1 }, 'The cluster is healthy'), h('p', {}, text)));
   }
   return h('section', { class: `verdict ${worst.tone}` }, icon(worst.tone), h('div', {},
-    h('h1', { tabindex: -1 }, titled(worst)), h('p', {}, worst.text),
-    others.length ? h('ul', { class: 'also' }, others.map((one) => h('li', {}, icon(one.tone), h('span', {}, h('strong', {}, titled(one)), '. ', one.text)))) : null));
+    h('h1', { tabindex: -1 }, titled(worst)), h('p', {}, worst.text()),
+    others.length ? h('ul', { class: 'also' }, others.map((one) => h('li', {}, icon(one.tone), h('span', {}, h('strong', {}, titled(one)), '. ', one.text())))) : null));
 }
 
 /** The number of objects in the state `usual`, then the others. @type {(term: string, kind: 'nodes' | 'guests', usual: string, none: string) => Node} */
@@ -54,7 +55,7 @@ function facts() {
     counts('Nodes', 'nodes', 'ready', 'none lost'),
     counts('VMs', 'guests', 'running', 'none stopped or failed'),
     loss() ? assessment('Failover capacity', loss(), reserved) : fact('Failover capacity', h('b', {}, '–'), h('small', {}, 'not available'), reserved),
-    cluster.ha_pause ? fact('HA', h('b', { class: 'warn' }, `Pause ${cluster.ha_pause.phase}`), h('small', {}, cluster.ha_pause.message)) : null);
+    cluster.ha_pause ? fact('HA', h('b', { class: 'warn' }, `Pause ${cluster.ha_pause.phase}`), h('small', {}, advice(cluster.ha_pause.message))) : null);
 }
 
 /** How far a migration is, from what the cluster knows: the rest is on its own page. */
@@ -97,7 +98,7 @@ function happening() {
 function latest() {
   const last = fold(db.events.slice(-60)).filter(({ event }) => !db.migrations.get(event.object.id) || db.migrations.get(event.object.id).ended).slice(0, 6);
   return h('section', { class: 'panel', 'aria-labelledby': 'latest' }, h('h2', { id: 'latest' }, 'Recent events'),
-    h('ul', { class: 'rows plain' }, last.map((entry) => h('li', { key: `${entry.first.revision}${entry.first.message}` }, h('div', {}, h('span', { class: 'what' }, entryText(entry)), h('small', {}, `${entry.first.actor}, ${ago(since(entry.event.at))}`))))),
+    h('ul', { class: 'rows plain' }, last.map((entry) => h('li', { key: `${entry.first.revision}${entry.first.message}` }, h('div', {}, h('span', { class: 'what' }, advice(entryText(entry), [entry.event.object])), h('small', {}, `${entry.first.actor}, ${ago(since(entry.event.at))}`))))),
     h('a', { class: 'more', href: '#/events' }, 'All events'));
 }
 
@@ -117,7 +118,7 @@ function nodeRow(node, guests) {
       fact('vCPUs', `${node.used_vcpus} of ${cpus}`),
       usage ? fact('Load', percent(usage.load_permille / 1000 / node.cpus)) : null,
       fact('VMs', String(node.guests))),
-    notes.length ? h('ul', { class: 'conditions' }, notes.map((text) => h('li', {}, icon('warn'), text))) : null);
+    notes.length ? h('ul', { class: 'conditions' }, notes.map((text) => h('li', {}, icon('warn'), h('span', {}, advice(text, [{ kind: 'node', id: node.id }]))))) : null);
 }
 
 const SHOWN_VMS = 20;

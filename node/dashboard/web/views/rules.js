@@ -25,7 +25,7 @@ export default function rules() {
       if (!need('rules')) return h('p', { class: 'empty' }, 'Loading…');
       const all = byName(db.rules);
       return h('div', { class: 'page' },
-        h('header', { class: 'title' }, h('div', {}, h('h1', { tabindex: -1 }, 'Rules'), h('p', {}, 'The scheduler applies these rules when it places a VM. Rules do not trigger migrations.')),
+        h('header', { class: 'title' }, h('div', {}, h('h1', { tabindex: -1 }, 'Rules'), h('p', {}, 'The scheduler applies these rules when it places a VM. A new rule does not move running VMs.')),
           pageButton('#/new/rule', 'New rule')),
         all.length ? h('ul', { class: 'rows' }, all.map((rule) => h('li', { key: rule.id }, h('div', {}, h('b', {}, rule.name), h('p', {}, sentence(rule)),
           h('small', {}, rule.strength === 'required' ? 'Required' : `Preferred, weight ${rule.strength.preferred.weight}`)),

@@ -11,7 +11,7 @@ import { act, ask, button, byName, link, pageButton, table } from '../ui.js';
 const HOLDERS = { snapshot: 'Part of a snapshot', job: 'Being written by a job' };
 
 async function remove(volume) {
-  const sure = await ask({ title: `Delete volume ${volume.name}?`, text: 'All data on the volume will be lost.', yes: 'Delete volume', danger: true });
+  const sure = await ask({ title: `Delete volume ${volume.name}?`, text: 'All of its data will be lost, in every replica and retained copy. Existing backups are kept.', yes: 'Delete volume', danger: true });
   if (sure !== null) act('DELETE', `/v1/volumes/${volume.id}`, null, `Deleting volume ${volume.name}`);
 }
 

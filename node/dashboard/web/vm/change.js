@@ -24,7 +24,7 @@ export const memoryOf = (gib) => Math.ceil(sizeOf(gib) / MEMORY_BLOCK_BYTES) * M
 export async function change(guest, method, action, body, done) {
   const { object, warnings } = await send(method, `/v1/guests/${guest.id}/${action}`, body);
   learn('guests', object);
-  say(warnings?.length ? warnings.join(' ') : object?.pending ? `Requested a change to ${guest.name}` : done);
+  say(warnings?.length ? warnings.join(' ') : object?.pending ? `Requested a change to ${guest.name}` : done, null, [{ kind: 'guest', id: guest.id }]);
 }
 
 /**
@@ -44,6 +44,10 @@ export async function withinReserve(request) {
 
 /** @type {typeof change} */
 export const changeWithinReserve = (guest, method, action, body, done) => withinReserve((query) => change(guest, method, action + query, body, done));
+
+/** A sentence for a confirmation: when the removal of a device takes effect. @type {(guest: Guest) => string} */
+export const removalDelay = ({ node, hardware }) =>
+  (!node ? '' : hardware?.hot_plug ? ' The device is removed once the guest releases it.' : ' The VM has no hot plug, so the device is removed at its next start.');
 
 /** Shows the failure of an action that has no form. @type {(action: Promise<unknown>) => Promise<unknown>} */
 export const reported = (action) => action.catch((failure) => say('', failure));

@@ -7,7 +7,7 @@ import { choice, entry, form, sizeOf, text } from '../form.js';
 import { bytes } from '../format.js';
 import { db, until } from '../store.js';
 import { act, ask, button, byName, table } from '../ui.js';
-import { change, changeWithinReserve, reported } from './change.js';
+import { change, changeWithinReserve, removalDelay, reported } from './change.js';
 
 /** @typedef {import('./change.js').Guest} Guest */
 /** @typedef {Record<string, any>} Disk The API's `Disk`. */
@@ -34,7 +34,7 @@ const usualPool = (guest) => (volumesOf(guest)[0]?.pool ?? byName(db.pools).find
 /** Creates a volume where the VM can use it, and attaches it. @type {(guest: Guest, content: Record<string, any>, cdrom: boolean, done: string) => Promise<void>} */
 async function attachNew(guest, content, cdrom, done) {
   const pool = db.pools.get(content.pool);
-  if (!pool) throw new Failure({ message: 'the cluster has no storage pool', fix: 'run `godwit pool create default`' });
+  if (!pool) throw new Failure({ message: 'the cluster has no storage pool', fix: 'an administrator can add one with `godwit pool create`' });
   const node = pool.kind === 'local' ? homeOf(guest) ?? (await get(`/v1/guests/${guest.id}/explain`)).chosen?.id : undefined;
   const taken = new Set([...db.volumes.values()].map((volume) => volume.name));
   const names = volumeNames(guest, cdrom ? 'cdrom' : 'disk');
@@ -63,14 +63,14 @@ async function grow(disk, size) {
 /** `role` is set for a disk that the VM needs in order to start. @type {(guest: Guest, disk: Disk, role: string | null) => Promise<void>} */
 async function remove(guest, disk, role) {
   const warning = role ? 'The VM may not boot without this disk. ' : guest.node ? 'Unmount it in the guest first, or data may be lost. ' : '';
-  const sure = await ask({ title: `Remove ${disk.id} from ${guest.name}?`, text: `${warning}Volume ${disk.volume.name} is kept.`, yes: 'Remove disk', danger: true });
+  const sure = await ask({ title: `Remove ${disk.id} from ${guest.name}?`, text: `${warning}Volume ${disk.volume.name} is kept.${removalDelay(guest)}`, yes: 'Remove disk', danger: true });
   if (sure !== null) await change(guest, 'POST', `remove-device${role ? '?force=true' : ''}`, { id: disk.id }, `Removed ${disk.id} from ${guest.name}`);
 }
 
 /** Like `godwit vm eject`, this deletes a volume only if it was created for this CD-ROM. @type {(guest: Guest, disk: Disk) => Promise<void>} */
 async function eject(guest, disk) {
   const isCopy = volumeNames(guest, 'cdrom').includes(disk.volume.name);
-  const sure = await ask({ title: `Eject ${disk.id} from ${guest.name}?`, text: `Volume ${disk.volume.name} is ${isCopy ? 'deleted. The image that it was copied from is kept' : 'kept'}.`, yes: 'Eject ISO image' });
+  const sure = await ask({ title: `Eject ${disk.id} from ${guest.name}?`, text: `Volume ${disk.volume.name} is ${isCopy ? 'deleted. The image that it was copied from is kept' : 'kept'}.${removalDelay(guest)}${isCopy && guest.node ? ' The volume is deleted only if this tab is still open by then.' : ''}`, yes: 'Eject ISO image' });
   if (sure === null) return;
   await change(guest, 'POST', 'remove-device', { id: disk.id }, `Ejected ${disk.id} from ${guest.name}`);
   if (!isCopy) return;
