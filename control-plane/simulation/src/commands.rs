@@ -3,9 +3,9 @@
 use godwit_control_plane::state::State;
 use godwit_control_plane::workload::{Size, Workload};
 use godwit_proto::cluster::{
-    AbortCause, BackupCommand, Command, FailoverPolicy, GuestCommand, GuestControl, GuestTemplate,
-    ImageContent, Job, JobResult, Labels, MigrationCommand, NewGuest, NodeCommand, PlannedVolume,
-    TargetAccess, Task,
+    AbortCause, BackupCommand, Command, FailoverPolicy, Guest, GuestCommand, GuestControl,
+    GuestTemplate, ImageContent, InPlaceRestore, Job, JobResult, Labels, MigrationCommand,
+    NewGuest, NodeCommand, PlannedVolume, TargetAccess, Task,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{GuestId, JobId, MigrationId, NodeId, PoolId, TargetId};
@@ -148,4 +148,28 @@ pub(super) fn fail_job(job: &Job, error: CodedError, is_transient: bool) -> Comm
         error: Box::new(error),
         is_transient,
     })
+}
+
+/// Restores a backup that has the disks and the hardware that `vm` has now.
+pub(super) fn restore_in_place(state: &State, vm: &Guest) -> Task {
+    let volumes = vm
+        .template
+        .volumes
+        .iter()
+        .filter_map(|disk| state.volume(disk.volume));
+    let disks = volumes.map(|volume| PlannedVolume {
+        size_bytes: volume.size_bytes,
+        ..planned_volume(volume.pool)
+    });
+    let restore = InPlaceRestore {
+        target: TARGET,
+        backup: "1".into(),
+        template: vm.template.clone(),
+        disks: disks.collect(),
+        details: Default::default(),
+    };
+    Task::RestoreInPlace {
+        guest: vm.id,
+        restore: Box::new(restore),
+    }
 }

@@ -1,4 +1,4 @@
-//! Snapshots, templates, rollbacks and backups: the daemon's side of a job, which takes one step per poll. The content of the copies
+//! Snapshots, templates, rollbacks, backups and restores: the daemon's side of a job, which takes one step per poll. The content of the copies
 //! is not modelled: what counts is which processes ran while a job was reading.
 
 use godwit_control_plane::agent::Action;
@@ -10,7 +10,9 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{GuestId, JobId};
 
 use super::Broken;
-use super::commands::{TARGET, create_job, fail_job, finish_job, finish_template, stop};
+use super::commands::{
+    TARGET, create_job, fail_job, finish_job, finish_template, restore_in_place, stop,
+};
 use super::world::World;
 
 /// How far a daemon has come with a job.
@@ -52,6 +54,9 @@ impl World {
             (3, Some(snapshot)) => {
                 return Some(Command::Backup(BackupCommand::DeleteSnapshot(snapshot)));
             }
+            (6, _) if self.truth.has_level_5() => {
+                restore_in_place(&self.truth, self.truth.guest(guest)?)
+            }
             (4..=6, Some(snapshot)) => Task::Rollback {
                 guest,
                 snapshot,
@@ -61,6 +66,7 @@ impl World {
                 guest,
                 name: format!("s{}", self.requests),
                 memory: false,
+                description: String::new(),
             },
         };
         Some(create_job(id, task))
@@ -163,7 +169,7 @@ impl World {
     fn conclusion(&mut self, host: usize, job: &Job, guest: GuestId) -> Command {
         let view = &self.hosts[host].view.0;
         let found = view.guest(guest).filter(|found| {
-            job.task.snapshot().is_some() && found.ownership.owner != Owner::Nobody
+            job.task.replaced_guest().is_some() && found.ownership.owner != Owner::Nobody
         });
         if found.is_some_and(|found| found.intent == RunIntent::Running) {
             if view.has_level_4() {

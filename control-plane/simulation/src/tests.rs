@@ -341,6 +341,7 @@ fn snapshots_and_backups_show_one_moment_and_no_process_outlives_a_rollback() {
         "incremental backups across processes",
         "snapshots",
         "rollbacks",
+        "restores in place",
         "templates",
         "boot tests",
         "removals of test VMs",

@@ -102,6 +102,11 @@ pub fn requirement(state: &State, command: &Command) -> Option<Requirement> {
         {
             (FeatureLevel::OPERATIONS, "repairing backups")
         }
+        Command::Backup(BackupCommand::CreateJob(_, task))
+            if matches!(**task, Task::RestoreInPlace { .. }) =>
+        {
+            (FeatureLevel::HEALTH, "restoring over an existing VM")
+        }
         Command::Backup(BackupCommand::ReplicateJob { .. }) => {
             (FeatureLevel::OPERATIONS, "replicating the volumes of a job")
         }

@@ -273,7 +273,7 @@ impl State {
                     found: format!("is assigned to node {node}"),
                     fix: match action {
                         VmAction::Start => "it is already started",
-                        VmAction::ReplaceDisks => "it was started during the rollback; try again",
+                        VmAction::ReplaceDisks => "it was started during the job; try again",
                         _ => "stop it first",
                     },
                 })

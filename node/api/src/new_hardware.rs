@@ -77,7 +77,7 @@ pub(super) fn nic_connection(nic: &NewNetworkCard) -> Result<Connection, CodedEr
     })
 }
 
-fn slots(template: &GuestTemplate, request: &CreateGuest) -> Result<Slots, CodedError> {
+pub(super) fn slots(template: &GuestTemplate, request: &CreateGuest) -> Result<Slots, CodedError> {
     let mut requested = Vec::new();
     for (disk, new) in template.volumes.iter().zip(&request.disks) {
         requested.push(Requested {

@@ -8,7 +8,7 @@ use godwit_client::Client;
 use godwit_lab::SHARED_POOL;
 use godwit_proto::api::{
     BootBackup, CloneGuest, Consistency, CreateSnapshot, CreateTemplate, CreateVolume, Guest,
-    Image, Job, JobState, Rollback, Snapshot, VerifyBackups, Volume,
+    Image, Job, JobState, RestoreFromBackup, Rollback, Snapshot, VerifyBackups, Volume,
 };
 use godwit_proto::cluster::project_name;
 use godwit_proto::codes::CodedError;
@@ -131,12 +131,13 @@ impl Workload {
     ) -> Result<String, Failure> {
         let api = target.api();
         let vm: Guest = api.show(name).wait()?;
-        let volume = volume_of(&vm)?;
+        volume_of(&vm)?;
         // The checks know only a VM's permanent disks.
         require(!hot_plug::has_spares(&vm), || {
             "a VM with hot-plug=yes cannot be copied".into()
         })?;
-        require(kind != CopyKind::Rollback || vm.standby.is_none(), || {
+        let rewinds = matches!(kind, CopyKind::Rollback | CopyKind::RestoreInPlace);
+        require(!rewinds || vm.standby.is_none(), || {
             "a rollback would contradict the replies of a VM with standby=yes".into()
         })?;
         self.copies.requests += 1;
@@ -181,6 +182,18 @@ impl Workload {
                     &self.copies.new_vm(name, Some(backup.clone())),
                 )
             }
+            CopyKind::RestoreInPlace => {
+                let (backup, last, complete) = self.backups.last_verified(&vm).ok_or(
+                    Failure::Step("the VM has no backup from before the last check".into()),
+                )?;
+                self.expect_rewind(&api, &vm, last, &complete, 0)?;
+                let request = RestoreFromBackup {
+                    backup,
+                    replace: true,
+                    ..RestoreFromBackup::default()
+                };
+                api.restore_from_backup(TARGET, &request)
+            }
             CopyKind::Verify => api.verify_backups(
                 TARGET,
                 &VerifyBackups {
@@ -215,22 +228,8 @@ impl Workload {
                 let ((last, complete), snapshot) = verified.ok_or(Failure::Step(
                     "the VM has no snapshot from before the last check".into(),
                 ))?;
-                // After a rollback that has not been settled, it is unknown which files the flushed writes are in.
-                if !self.copies.rollbacks.contains_key(name) {
-                    self.expect_retention(&api, &vm)?;
-                }
-                let (.., was_running) = self.copies.rollbacks.entry(name.into()).or_insert((
-                    file_of(&api, volume)?,
-                    last,
-                    true,
-                ));
-                *was_running &= self.should_run.get(name) == Some(&true);
-                self.copies.lower_floor(name, &complete);
-                self.backups.forget_requests(name);
-                self.canaries.expect_rollback(&vm.id, &complete);
                 let kept = *self.copies.tpm_floors.get(&snapshot).unwrap_or(&0);
-                self.canaries
-                    .with_spare(&vm.id, DiskSpec::TPM_STATE, |tpm| tpm.expect_rollback(kept));
+                self.expect_rewind(&api, &vm, last, &complete, kept)?;
                 api.roll_back(
                     &snapshot,
                     &Rollback {
@@ -248,6 +247,35 @@ impl Workload {
             return Err(Failure::Step(failure.message));
         }
         Ok(String::new())
+    }
+
+    /// Called before a VM may return to a copy with the write `last`, the `complete` writes on each disk, and at least
+    /// `tpm_count` in its TPM's counter.
+    fn expect_rewind(
+        &mut self,
+        api: &Client,
+        vm: &Guest,
+        last: u64,
+        complete: &[u64],
+        tpm_count: u64,
+    ) -> Result<(), Failure> {
+        let name = &vm.name;
+        // After a rollback that has not been settled, it is unknown which files the flushed writes are in.
+        if !self.copies.rollbacks.contains_key(name) {
+            self.expect_retention(api, vm)?;
+        }
+        let first = (file_of(api, volume_of(vm)?)?, last, true);
+        let (_, latest, was_running) = self.copies.rollbacks.entry(name.clone()).or_insert(first);
+        *latest = last.max(*latest);
+        *was_running &= self.should_run.get(name) == Some(&true);
+        self.copies.lower_floor(name, complete);
+        self.backups.forget_requests(name);
+        self.canaries.expect_rollback(&vm.id, complete);
+        self.canaries
+            .with_spare(&vm.id, DiskSpec::TPM_STATE, |tpm| {
+                tpm.expect_rollback(tpm_count);
+            });
+        Ok(())
     }
 
     /// Called before a VM is deleted. Another one may get its name.

@@ -2,7 +2,7 @@
 
 use godwit_proto::api::{
     BackupId, BackupList, BackupTarget, BootBackup, CloneGuest, ClusterDump, CreateBackup,
-    CreateBackupVolume, CreateSnapshot, CreateTemplate, DataUsageList, Guest, GuestAgent, Job,
+    CreateBackupVolume, CreateTemplate, DataUsageList, Guest, GuestAgent, Job, NewSnapshot,
     RepairBackups, RestoreFromBackup, RestoreRetainedCopy, RetainedCopy, Rollback, SetGuestAgent,
     SetTargetCredentials, Snapshot, VerifyBackups, Volume, Written,
 };
@@ -13,7 +13,7 @@ use crate::{Call, Client};
 /// Snapshots, clones and the guest agent.
 impl Client {
     /// Takes a snapshot of a VM.
-    pub fn create_snapshot(&self, guest: &str, request: &CreateSnapshot) -> Call<Written<Job>> {
+    pub fn take_snapshot(&self, guest: &str, request: &NewSnapshot) -> Call<Written<Job>> {
         self.post::<Guest, _>(guest, "snapshots", request)
     }
 
@@ -85,7 +85,7 @@ impl Client {
         )
     }
 
-    /// Creates a VM from a backup.
+    /// Creates a VM from a backup, or restores one in place.
     pub fn restore_from_backup(
         &self,
         target: &str,

@@ -1,7 +1,8 @@
 //! The methods for the requests of released versions that have a successor.
 
 use godwit_proto::api::{
-    BackupFileQuery, BackupTarget, Job, Pool, ReadBackupFiles, RestoreBackup, SetPool, Written,
+    BackupFileQuery, BackupTarget, CreateSnapshot, Guest, Job, Pool, ReadBackupFiles,
+    RestoreBackup, SetPool, Written,
 };
 
 use crate::export::Export;
@@ -11,6 +12,11 @@ impl Client {
     /// As [`Client::configure_pool`].
     pub fn set_pool_options(&self, pool: &str, request: &SetPool) -> Call<Written<Pool>> {
         self.put::<Pool, _>(pool, "options", request)
+    }
+
+    /// As [`Client::take_snapshot`].
+    pub fn create_snapshot(&self, guest: &str, request: &CreateSnapshot) -> Call<Written<Job>> {
+        self.post::<Guest, _>(guest, "snapshots", request)
     }
 
     /// As [`Client::restore_from_backup`].

@@ -332,7 +332,7 @@ pub struct VerifyBackups {
     pub backup: Option<String>,
 }
 
-/// `POST /v1/backup-targets/{backup-target}/restore`: the VM to create from a backup. It is stopped.
+/// `POST /v1/backup-targets/{backup-target}/restore`: the stopped VM to create from a backup, or the VM to replace.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(
     feature = "schema",
@@ -343,7 +343,7 @@ pub struct VerifyBackups {
 pub struct RestoreFromBackup {
     /// The complete ID of the backup.
     pub backup: String,
-    /// The name of the new VM. The default is the original name, which must be free.
+    /// The name of the new VM. The default is the original name. It must be free, unless `replace` is set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
     /// The pool for all disks. The default is the pool with the original name.
@@ -365,6 +365,11 @@ pub struct RestoreFromBackup {
     /// job's notes list the ranges and the files. Requires feature level 5.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub skip_damaged: bool,
+    /// Whether to restore over the existing VM `name`, which discards everything that it has written since the backup. The VM
+    /// must be in the backup's project. `pool` then applies only to disks that the VM lacks, and `network`, `node`, `replicas`
+    /// and `isolated` are invalid. Requires feature level 5.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub replace: bool,
 }
 
 /// `POST /v1/backup-targets/{backup-target}/volumes`: a read-only volume that presents a disk of a backup. Requires feature level 5.

@@ -132,19 +132,29 @@ pub struct Snapshot {
     /// Whether one of its volumes is marked as damaged.
     #[serde(default)]
     pub damaged: bool,
+    /// A note for people.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub description: String,
 }
 
 /// `POST /v1/guests/{guest}/snapshots`: the snapshot to take.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(
+    feature = "schema",
+    derive(schemars::JsonSchema),
+    schemars(rename = "CreateSnapshot")
+)]
 #[serde(deny_unknown_fields)]
-pub struct CreateSnapshot {
+pub struct NewSnapshot {
     /// The name, unique for the VM.
     #[cfg_attr(feature = "schema", schemars(with = "super::schema::NewName"))]
     pub name: String,
     /// Whether to include the memory of the running VM.
     #[serde(default, skip_serializing_if = "is_false")]
     pub memory: bool,
+    /// A note for people, on one line. Requires feature level 5.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub description: String,
 }
 
 /// `POST /v1/snapshots/{snapshot}/rollback`: returns a VM to a snapshot.

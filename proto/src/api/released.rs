@@ -42,7 +42,18 @@ pub struct SetPool {
     pub direct_io: Option<bool>,
 }
 
-/// [`RestoreFromBackup`](super::RestoreFromBackup) without `skip_damaged`.
+/// [`NewSnapshot`](super::NewSnapshot) without `description`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct CreateSnapshot {
+    /// The name, unique for the VM.
+    pub name: String,
+    /// Whether to include the memory of the running VM.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub memory: bool,
+}
+
+/// [`RestoreFromBackup`](super::RestoreFromBackup) without `skip_damaged` and `replace`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RestoreBackup {

@@ -35,6 +35,9 @@ pub struct VmSnapshot {
     /// The other CPU properties that its memory needs.
     #[rkyv(with = Required<{ field::name("snapshot.cpu") }, 5>)]
     pub boot_cpu: Option<super::BootCpu>,
+    /// A note for people.
+    #[rkyv(with = Required<{ field::name("snapshot.note") }, 5>)]
+    pub description: String,
 }
 
 record!(VmSnapshot, Kind::VmSnapshot, version = 1);
@@ -259,7 +262,7 @@ pub enum BackupCommand {
         #[rkyv(with = Required<{ field::name("job.clones") }, 4>)]
         clones: Vec<(VolumeId, NodeId)>,
     },
-    /// From the node of a rollback: stop its VM if the rollback can finish. A failure of the job undoes that. Requires feature level 4.
+    /// From the node of a rollback or a restore in place: stop its VM if the job can finish. A failure of the job undoes that. Requires feature level 4.
     StopForRollback {
         /// The job.
         job: JobId,

@@ -85,6 +85,9 @@ pub enum Task {
         name: String,
         /// Whether to include the memory.
         memory: bool,
+        /// A note for people.
+        #[rkyv(with = Required<{ field::name("task.description") }, 5>)]
+        description: String,
     },
     /// Replace the disks of a VM with copies of a snapshot's.
     Rollback {
@@ -167,9 +170,31 @@ pub enum Task {
         #[rkyv(with = Required<{ field::name("repair.accepts") }, 4>)]
         accepts_loss: bool,
     },
+    /// Replace the disks of a VM with those of a backup, as a rollback does (BAK-44). Requires feature level 5.
+    RestoreInPlace {
+        /// The VM.
+        guest: GuestId,
+        /// What it gets.
+        restore: Box<InPlaceRestore>,
+    },
 }
 
-/// A part of [`Task::Restore`].
+/// The parameters of [`Task::RestoreInPlace`].
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct InPlaceRestore {
+    /// The target.
+    pub target: TargetId,
+    /// The backup's ID.
+    pub backup: String,
+    /// The backup's hardware with the VM's NICs. Its disks have no volumes yet.
+    pub template: GuestTemplate,
+    /// The volume for each disk.
+    pub disks: Vec<PlannedVolume>,
+    /// What `template` and `disks` cannot express.
+    pub details: RestoreDetails,
+}
+
+/// A part of [`Task::Restore`] and of [`InPlaceRestore`].
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct RestoreDetails {
     /// Whether the new VM cannot be deleted.
@@ -183,6 +208,9 @@ pub struct RestoreDetails {
     /// Whether to continue past the parts of the backup that are lost (BAK-42).
     #[rkyv(with = Required<{ field::name("restore.skips") }, 5>)]
     pub skips_damage: bool,
+    /// The name for the volume of each disk, unless that is `VM-DISK` or the name of the volume that it replaces.
+    #[rkyv(with = Required<{ field::name("restore.names") }, 5>)]
+    pub volume_names: Vec<Option<String>>,
 }
 
 impl RestoreDetails {
@@ -218,12 +246,14 @@ pub struct Restoration<'a> {
     pub target: TargetId,
     /// The backup's ID.
     pub backup: &'a str,
-    /// The new VM.
-    pub new: &'a NewGuest,
+    /// The VM's configuration.
+    pub template: &'a GuestTemplate,
     /// The volume for each disk.
     pub disks: &'a [PlannedVolume],
-    /// The node that writes them.
-    pub node: NodeId,
+    /// The node that writes them, unless that depends on where the VM is.
+    pub node: Option<NodeId>,
+    /// What `template` and `disks` cannot express.
+    pub details: Option<&'a RestoreDetails>,
 }
 
 /// What the job of a template has found out about its image.
@@ -264,13 +294,30 @@ impl Task {
             | Self::Rollback { guest, .. }
             | Self::Clone { guest, .. }
             | Self::Backup { guest, .. }
-            | Self::Template { guest, .. } => Some(*guest),
+            | Self::Template { guest, .. }
+            | Self::RestoreInPlace { guest, .. } => Some(*guest),
             Self::Restore { .. }
             | Self::Verify { .. }
             | Self::Repair { .. }
             | Self::Prune { .. }
             | Self::BootTest(_) => None,
         }
+    }
+
+    /// The VM whose disks it replaces.
+    #[must_use]
+    pub const fn replaced_guest(&self) -> Option<GuestId> {
+        match self {
+            Self::Rollback { guest, .. } | Self::RestoreInPlace { guest, .. } => Some(*guest),
+            _ => None,
+        }
+    }
+
+    /// The VM whose current disks it reads.
+    #[must_use]
+    pub fn source_guest(&self) -> Option<GuestId> {
+        self.guest()
+            .filter(|_| self.snapshot().is_none() && self.restoration().is_none())
     }
 
     /// The VM that it creates.
@@ -286,24 +333,39 @@ impl Task {
     /// The backup that it restores.
     #[must_use]
     pub fn restoration(&self) -> Option<Restoration<'_>> {
-        let (target, backup, new, disks, node) = match self {
+        Some(match self {
             Self::Restore {
                 target,
                 backup,
                 new,
                 disks,
                 node,
-                ..
-            } => (*target, backup, &**new, disks, *node),
-            Self::BootTest(test) => (test.target, &test.backup, &test.new, &test.disks, test.node),
+                details,
+            } => Restoration {
+                target: *target,
+                backup,
+                template: &new.template,
+                disks,
+                node: Some(*node),
+                details: details.as_deref(),
+            },
+            Self::BootTest(test) => Restoration {
+                target: test.target,
+                backup: &test.backup,
+                template: &test.new.template,
+                disks: &test.disks,
+                node: Some(test.node),
+                details: None,
+            },
+            Self::RestoreInPlace { restore, .. } => Restoration {
+                target: restore.target,
+                backup: &restore.backup,
+                template: &restore.template,
+                disks: &restore.disks,
+                node: None,
+                details: Some(&restore.details),
+            },
             _ => return None,
-        };
-        Some(Restoration {
-            target,
-            backup,
-            new,
-            disks,
-            node,
         })
     }
 
@@ -327,6 +389,7 @@ impl Task {
             | Self::Repair { target, .. }
             | Self::Prune { target, .. } => Some(*target),
             Self::BootTest(test) => Some(test.target),
+            Self::RestoreInPlace { restore, .. } => Some(restore.target),
             Self::Snapshot { .. }
             | Self::Rollback { .. }
             | Self::Clone { .. }

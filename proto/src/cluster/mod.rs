@@ -150,8 +150,8 @@ pub use health::{
 pub use image::{Image, ImageCommand};
 pub use inbound_rule::InboundRuleError;
 pub use job::{
-    BootTest, ImageContent, Job, JobPhase, JobResult, JobSource, PlannedVolume, Restoration,
-    RestoreDetails, StoppedBy, Task,
+    BootTest, ImageContent, InPlaceRestore, Job, JobPhase, JobResult, JobSource, PlannedVolume,
+    Restoration, RestoreDetails, StoppedBy, Task,
 };
 pub use lease::{DiskLease, DiskOwner, DiskRequest, Lease, LeaseProfile, LeaseState};
 pub use lost_backup::{LastBackup, LastBackupChange, LostBackup};

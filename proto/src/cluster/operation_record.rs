@@ -91,7 +91,7 @@ types! {
     Template = "template",
     /// A VM is backed up.
     Backup = "backup",
-    /// A VM is created from a backup.
+    /// A VM is created from a backup, or gets the disks of one.
     Restore = "restore",
     /// Backups are read back.
     Verify = "verify",
@@ -142,7 +142,7 @@ impl From<&Task> for OperationType {
             Task::Rollback { .. } => Self::Rollback,
             Task::Clone { .. } => Self::Clone,
             Task::Backup { .. } => Self::Backup,
-            Task::Restore { .. } => Self::Restore,
+            Task::Restore { .. } | Task::RestoreInPlace { .. } => Self::Restore,
             Task::Verify { .. } => Self::Verify,
             Task::Prune { .. } => Self::Prune,
             Task::Repair { .. } => Self::Repair,

@@ -133,16 +133,33 @@ impl World {
                 }
                 Some(Task::Snapshot { .. }) => self.count("snapshots"),
                 Some(Task::Template { .. }) => self.count("templates"),
-                Some(Task::Rollback { guest, .. }) => {
+                Some(
+                    task @ (Task::Rollback { guest, .. } | Task::RestoreInPlace { guest, .. }),
+                ) => {
                     let mut all = self.hosts.iter().flat_map(|host| &host.processes);
                     if all
                         .any(|(key, process)| key.0 == guest && key.1 <= highest && process.runs())
                     {
                         self.fail(format!(
-                            "one moment: {guest} still runs on the disks that a rollback has discarded"
+                            "one moment: {guest} still runs on the disks that a {} has discarded",
+                            task.name()
                         ));
                     }
-                    self.count("rollbacks");
+                    self.count(match task {
+                        Task::Rollback { .. } => "rollbacks",
+                        _ => "restores in place",
+                    });
+                    // No process has recorded this change of the disks, so no later backup may build on an earlier one.
+                    let tracking = self
+                        .truth
+                        .guest(guest)
+                        .and_then(|vm| vm.backups.as_ref()?.tracking.as_ref());
+                    if tracking.is_some_and(|found| found.complete_from < highest) {
+                        self.fail(format!(
+                            "one moment: the changes of {guest} are tracked across a {}",
+                            task.name()
+                        ));
+                    }
                 }
                 _ => {}
             }

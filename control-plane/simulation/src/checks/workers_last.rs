@@ -40,6 +40,7 @@ impl World {
     fn check_workers_last(&mut self, before: &State, task: &Task, node: NodeId) {
         let (guest, what) = match task {
             Task::Rollback { guest, .. } => (*guest, "rollbacks of stopped VMs"),
+            Task::RestoreInPlace { guest, .. } => (*guest, "restores of stopped VMs"),
             Task::Snapshot { guest, .. } => (*guest, "snapshots of stopped VMs"),
             _ => return,
         };

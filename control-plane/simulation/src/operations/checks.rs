@@ -82,7 +82,7 @@ impl Checks {
 
     pub(super) fn note_capture(&mut self, job: &Job) {
         let snapshot = job.task.snapshot().map(ObjectRef::Snapshot);
-        if let Some(source) = snapshot.or(job.task.guest().map(ObjectRef::Guest)) {
+        if let Some(source) = snapshot.or(job.task.source_guest().map(ObjectRef::Guest)) {
             self.inherit(source, ObjectRef::Job(job.id));
         }
     }
@@ -206,7 +206,8 @@ impl World {
                 for job in jobs.filter(|job| job.phase == JobPhase::Running) {
                     let is_exposed = matches!(
                         (&job.task, job.is_written),
-                        (Task::Snapshot { .. }, false) | (Task::Rollback { .. }, _)
+                        (Task::Snapshot { .. }, false)
+                            | (Task::Rollback { .. } | Task::RestoreInPlace { .. }, _)
                     );
                     let holds = !is_exposed || self.checks.old_jobs.contains(&job.id);
                     self.require(holds, Violation::PlannerInterruptedJob, job);
@@ -230,13 +231,13 @@ impl World {
                 }
                 (ObjectRef::Snapshot(snapshot.id), &snapshot.template)
             }
-            Task::Rollback { guest, start, .. } => {
+            Task::Rollback { guest, .. } | Task::RestoreInPlace { guest, .. } => {
                 let reader = state
                     .jobs_of(*guest)
                     .find(|other| other.source.is_some() && !other.is_written);
                 let holds = reader.is_none() || is_old;
                 self.require(holds, Violation::UnsavedDisksReplaced, &reader);
-                if !start {
+                if matches!(job.task, Task::Rollback { start: false, .. }) {
                     self.checks.should_run.remove(guest);
                 } else if is_old || !state.has_level_4() {
                     // At level 3, the rollback forgets a user's stop.

@@ -93,6 +93,7 @@ impl World {
         let sizes = volumes().map(|volume| volume.size_bytes).collect();
         let new = job.task.new_guest().map(|new| new.id);
         let vm = job.task.guest().or(new).and_then(|id| state.guest(id));
+        let replaces = job.task.replaced_guest().is_some();
         let command = match step {
             Step::Capture | Step::Copy(_) if !state.is_source_intact(job) => {
                 return Some(failed("the VM has changed"));
@@ -131,8 +132,8 @@ impl World {
             }
             Step::Replicate => {
                 return Some(match job.task {
-                    Task::Rollback { .. } if is_lost(state, vm?) => failed("the VM's node is down"),
-                    Task::Rollback { .. } => Step::PowerOff,
+                    _ if replaces && is_lost(state, vm?) => failed("the VM's node is down"),
+                    _ if replaces => Step::PowerOff,
                     Task::BootTest(_) => Step::Boot,
                     _ => Step::Finish,
                 });
@@ -144,12 +145,12 @@ impl World {
                     return (vm.observed.state == ObservedState::Running).then_some(Step::PowerOff);
                 }
             },
-            Step::PowerOff if vm?.intent == RunIntent::Running => match job.task {
-                Task::Rollback { .. } if state.has_level_4() => {
-                    Command::Backup(BackupCommand::StopForRollback { job: id, attempt })
+            Step::PowerOff if vm?.intent == RunIntent::Running => {
+                match replaces && state.has_level_4() {
+                    true => Command::Backup(BackupCommand::StopForRollback { job: id, attempt }),
+                    false => stop(vm?.id),
                 }
-                _ => stop(vm?.id),
-            },
+            }
             Step::PowerOff => {
                 return (vm?.ownership.owner == Owner::Nobody).then_some(Step::Finish);
             }

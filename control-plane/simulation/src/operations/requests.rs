@@ -14,8 +14,8 @@ use super::files::{replica_command, replication};
 use super::setup::{DISK_BYTES, NODES, POOLS, VMS};
 use super::world::{Proposer, World};
 use crate::commands::{
-    TARGET, abort, control, create_job, new_guest, planned_volume, start, stop, stop_blocked_s,
-    uncordon,
+    TARGET, abort, control, create_job, new_guest, planned_volume, restore_in_place, start, stop,
+    stop_blocked_s, uncordon,
 };
 
 const MAX_DISKS: usize = 3;
@@ -100,6 +100,7 @@ impl World {
                 guest,
                 name,
                 memory: option,
+                description: String::new(),
             }),
             Type::Rollback => job(Task::Rollback {
                 guest,
@@ -122,6 +123,9 @@ impl World {
                 schedule: None,
                 full: option,
             }),
+            Type::Restore if self.state.has_level_5() && !option => {
+                job(restore_in_place(&self.state, &vm))
+            }
             Type::Restore => job(Task::Restore {
                 details: None,
                 target,

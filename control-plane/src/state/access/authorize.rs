@@ -404,6 +404,7 @@ impl Author<'_> {
                     Task::Verify { .. } | Task::Prune { .. } => self.needs(THIS, Operator, None),
                     // The project of a backup is in its repository, so only the API can check it.
                     Task::Restore { .. } | Task::BootTest(_) => Ok(()),
+                    Task::RestoreInPlace { guest, restore } => self.edit(*guest, &restore.template),
                     Task::Snapshot { .. }
                     | Task::Rollback { .. }
                     | Task::Clone { .. }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use godwit_proto::cluster::{
     AccessRole, BackupCommand, Command, CpuChoice, FailoverPolicy, Guest, GuestCommand,
     GuestControl, GuestPreferences, GuestTemplate, Labels, NewGuest, Node, OperationState,
-    PlacementRule, ResourceCommand, RollStep, RuleKind, Scheduling, Strength, VmUpgradeStep,
+    PlacementRule, ResourceCommand, RollStep, RuleKind, Scheduling, Strength, Task, VmUpgradeStep,
 };
 use godwit_proto::codes::ErrorCode;
 use godwit_proto::firmware::Firmware;
@@ -37,8 +37,14 @@ impl State {
                 if let Some(new) = task.new_guest() {
                     check_policy(&new.labels, new.failover, None)?;
                 }
-                // Maintenance does not wait for jobs with a backup target.
-                let Some(guest) = task.guest().filter(|_| task.target().is_none()) else {
+                if let Task::RestoreInPlace { guest, restore } = &**task {
+                    self.check_edit(*guest, &restore.template)?;
+                }
+                // Maintenance does not wait for backups.
+                let Some(guest) = task
+                    .guest()
+                    .filter(|_| !matches!(**task, Task::Backup { .. }))
+                else {
                     return Ok(());
                 };
                 self.yield_to_maintenance(guest)?;

@@ -52,7 +52,7 @@ impl State {
 
     /// Checks that a job which copies a VM as it is now can begin. Other jobs keep the size with which they were accepted.
     pub(in crate::state) fn check_quota_of_job(&self, job: &Job) -> Result<(), Refusal> {
-        let copies_vm = job.task.guest().is_some() && job.task.snapshot().is_none();
+        let copies_vm = job.task.source_guest().is_some();
         match self.reserved_by(&job.task).disk_bytes {
             bytes if bytes > 0 && copies_vm => {
                 self.check_quota_without(&job.meta.name, Resources::disk(bytes), bytes)
@@ -237,6 +237,7 @@ impl State {
                     .map(|snapshot| growth(guest, &snapshot.template))
                     .unwrap_or_default()
             }
+            (Task::RestoreInPlace { restore, .. }, Some(guest)) => growth(guest, &restore.template),
             _ => task.new_guest().map(of_new).unwrap_or_default(),
         };
         let volumes = self.planned_volumes(task).into_iter();

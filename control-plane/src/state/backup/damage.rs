@@ -28,11 +28,7 @@ impl State {
     /// The damage of the job's volumes. A rollback keeps that of the old disks: the snapshot may share the damaged blocks, or
     /// have copied them before a scrub found them.
     pub(super) fn inherited_damage(&self, job: &Job) -> Vec<(VolumeId, VolumeDamage)> {
-        if let Task::Restore {
-            details: Some(details),
-            ..
-        } = &job.task
-        {
+        if let Some(details) = job.task.restoration().and_then(|found| found.details) {
             let each = job.volumes.iter().zip(&details.damage);
             return each
                 .filter_map(|(id, damage)| Some((*id, (*damage)?)))

@@ -108,9 +108,9 @@ impl State {
             Some(_) => schedule.meta.created,
             None => schedule.last_due,
         };
-        let jobs = self
-            .jobs_of(health.guest.id)
-            .filter(|job| job.task.target() == Some(schedule.plan.target));
+        let jobs = self.jobs_of(health.guest.id).filter(
+            |job| matches!(job.task, Task::Backup { target, .. } if target == schedule.plan.target),
+        );
         jobs.map(|job| job.meta.created)
             .fold(since, Ord::min)
             .max(health.guest.meta.created)

@@ -91,9 +91,18 @@ impl State {
         self.check_replaceable(task)?;
         guest.map_or(Ok(()), |guest| self.check_no_backup_disk(guest, task))?;
         match (task, guest) {
-            (Task::Snapshot { name, memory, .. }, Some(guest)) => {
+            (
+                Task::Snapshot {
+                    name,
+                    memory,
+                    description,
+                    ..
+                },
+                Some(guest),
+            ) => {
                 let refuse = |found, fix| Err(Refusal::guest_state(guest, found, fix));
                 self.check_new_snapshot(guest, name)?;
+                check::text("description", description)?;
                 if guest.template.volumes.is_empty() {
                     return refuse(
                         "has no disks",
@@ -110,27 +119,8 @@ impl State {
             (Task::Template { disk, image, .. }, Some(guest)) => {
                 self.check_new_template(guest, disk, image)?;
             }
-            (
-                Task::Restore {
-                    details: Some(details),
-                    disks,
-                    ..
-                },
-                _,
-            ) => {
-                if details.warnings.len() > RestoreDetails::MAX_WARNINGS
-                    || details.damage.len() > disks.len()
-                    || details.originals.len() > disks.len()
-                {
-                    return Err(Refusal::invalid("details", "do not fit the restore"));
-                }
-                details
-                    .warnings
-                    .iter()
-                    .try_for_each(|text| check::text("warning", text))?;
-                for original in details.originals.iter().flatten() {
-                    check::text("volume name", &original.name)?;
-                }
+            (Task::RestoreInPlace { restore, .. }, Some(guest)) => {
+                self.check_restore_in_place(guest, restore)?;
             }
             (Task::BootTest(test), _) => super::boot_tests::check_parameters(test)?,
             (Task::Verify { vm, backup, .. }, _) => vm
@@ -139,18 +129,26 @@ impl State {
                 .try_for_each(|text| check::text("backup", text))?,
             _ => {}
         }
-        task.restoration()
-            .map_or(Ok(()), |found| self.check_restoration(found))
+        let owner = task.new_guest().map(|new| &new.name);
+        let owner = owner.or(guest.map(|guest| &guest.meta.name));
+        (task.restoration().zip(owner))
+            .map_or(Ok(()), |(found, vm)| self.check_restoration(found, vm))
     }
 
     fn check_restoration(
         &self,
         Restoration {
-            backup, new, disks, ..
+            backup,
+            template,
+            disks,
+            details,
+            ..
         }: Restoration<'_>,
+        vm: &str,
     ) -> Result<(), Refusal> {
+        details.map_or(Ok(()), |details| check_details(details, disks.len(), vm))?;
         check::text("backup", backup)?;
-        if disks.len() != new.template.volumes.len() {
+        if disks.len() != template.volumes.len() {
             return Err(Refusal::invalid("disks", "must match those of the VM"));
         }
         for disk in disks {
@@ -228,8 +226,7 @@ impl State {
         (job.phase, job.node, job.attempt) = (JobPhase::Running, Some(node), job.attempt + 1);
         let guest = job
             .task
-            .guest()
-            .filter(|_| job.task.snapshot().is_none())
+            .source_guest()
             .and_then(|guest| self.guest(guest))
             .cloned();
         job.source = guest
@@ -306,6 +303,7 @@ impl State {
             Task::Backup { .. } | Task::Template { .. } => planned.clear(),
             Task::Restore { disks, .. } => planned.clone_from(disks),
             Task::BootTest(test) => planned.clone_from(&test.disks),
+            Task::RestoreInPlace { restore, .. } => planned.clone_from(&restore.disks),
             Task::Snapshot {
                 guest,
                 memory: true,
@@ -369,6 +367,12 @@ impl State {
         );
         let message = self.apply_result(context, &job, sizes, image, &mut result)?;
         self.mark_damaged(context, damage);
+        if let Some(details) = job.task.restoration().and_then(|found| found.details) {
+            let warnings = details.warnings.iter();
+            result
+                .notes
+                .extend(warnings.map(|text| format!("warning: {text}")));
+        }
         (job.phase, job.source) = (JobPhase::Succeeded(Box::new(result)), None);
         let subject = job
             .task
@@ -390,11 +394,13 @@ impl State {
         }
         let error = truncate_error(error);
         // Another attempt would show a later moment than the one that the user has asked for, or find the test's VM.
+        // A VM whose disks were not replaced must not be stopped again later.
         let may_repeat = !matches!(
             job.task,
             Task::Snapshot { .. }
                 | Task::Clone { .. }
                 | Task::Rollback { .. }
+                | Task::RestoreInPlace { .. }
                 | Task::Template { .. }
                 | Task::BootTest(_)
         );
@@ -517,4 +523,32 @@ impl State {
             let _ = self.erase_volume(context, id);
         }
     }
+}
+
+/// Checks the details of a restore of `disks` disks as the VM with the name `vm`.
+fn check_details(details: &RestoreDetails, disks: usize, vm: &str) -> Result<(), Refusal> {
+    if details.warnings.len() > RestoreDetails::MAX_WARNINGS
+        || details.damage.len() > disks
+        || details.originals.len() > disks
+        || details.volume_names.len() > disks
+    {
+        return Err(Refusal::invalid("details", "do not fit the restore"));
+    }
+    details
+        .warnings
+        .iter()
+        .try_for_each(|text| check::text("warning", text))?;
+    for original in details.originals.iter().flatten() {
+        check::text("volume name", &original.name)?;
+    }
+    for name in details.volume_names.iter().flatten() {
+        check::name_in_project("volume name", name)?;
+        if project_name::project(name) != project_name::project(vm) {
+            return Err(Refusal::invalid(
+                "volume name",
+                "must be in the VM's project",
+            ));
+        }
+    }
+    Ok(())
 }

@@ -12,6 +12,7 @@
 //! | `redundancy` | the replicas that a snapshot or a rollback needs before it succeeds |
 //! | `clones` | which of those replicas are cloned instead of copied |
 //! | `rollback` | when and where a VM may be rolled back, and the replacement of its disks |
+//! | `in_place` | what a restore over an existing VM adds to a rollback |
 //! | `templates` | the images that jobs create |
 //! | `boot_tests` | the temporary VM of a boot test |
 //! | `sources` | where a job can run, and whether what it has read is valid |
@@ -22,6 +23,7 @@ mod boot_tests;
 mod clones;
 mod damage;
 mod health;
+mod in_place;
 mod jobs;
 mod lost;
 mod origins;

@@ -200,7 +200,7 @@ impl State {
                 && other.task.target() == Some(target.id)
                 && (!other.phase.is_finished() || other.meta.revision > job.meta.revision)
         });
-        let busy = BTreeSet::from_iter(concurrent.filter_map(|other| other.task.guest()));
+        let busy = BTreeSet::from_iter(concurrent.filter_map(|other| other.task.source_guest()));
         for backup in backups {
             if are_expired {
                 self.record_deletion(context, &target, backup, BackupStatus::Deleted(context.now));

@@ -126,9 +126,10 @@ impl State {
             .iter()
             .filter(|_| self.has_level_4() && is_replicated(&job.task));
         volumes.enumerate().filter_map(|(index, copy)| {
-            let copied = match job.task.snapshot() {
-                Some(snapshot) => &self.object::<VmSnapshot>(snapshot)?.template,
-                None => &job.source.as_ref()?.template,
+            let copied = match (job.task.snapshot(), job.task.restoration()) {
+                (Some(snapshot), _) => &self.object::<VmSnapshot>(snapshot)?.template,
+                (None, Some(restored)) => restored.template,
+                (None, None) => &job.source.as_ref()?.template,
             };
             let id = copied.volumes.get(index).map(|disk| &disk.id);
             let disks = &self.guest(job.task.guest()?)?.template.volumes;
@@ -150,10 +151,13 @@ impl State {
     }
 }
 
-/// A restore is a new VM, which gets its replicas afterwards like any other.
+/// A VM that a restore creates gets its replicas afterwards like any other.
 const fn is_replicated(task: &Task) -> bool {
     matches!(
         task,
-        Task::Snapshot { .. } | Task::Rollback { .. } | Task::Clone { .. }
+        Task::Snapshot { .. }
+            | Task::Rollback { .. }
+            | Task::Clone { .. }
+            | Task::RestoreInPlace { .. }
     )
 }

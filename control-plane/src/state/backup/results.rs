@@ -26,7 +26,12 @@ impl State {
         self.check_replicated(job)?;
         let taken = result.taken_ms.map_or(context.now, Timestamp::from_millis);
         match &job.task {
-            Task::Snapshot { guest, name, .. } => {
+            Task::Snapshot {
+                guest,
+                name,
+                description,
+                ..
+            } => {
                 let name = self.check_new_snapshot(self.guests.want(*guest)?, name)?;
                 let source = job.source.as_ref().ok_or(Refusal::OperationEnded)?;
                 let id = SnapshotId::from_bytes(*job.id.as_bytes());
@@ -54,15 +59,14 @@ impl State {
                     boot_cpu: (self.guest(*guest).and_then(|vm| vm.boot_cpu))
                         .filter(|_| memory.is_some() && self.has_level_5()),
                     result: result.clone(),
+                    description: description.clone(),
                 };
                 self.put_object(context, snapshot);
                 Ok(format!("created snapshot {name}"))
             }
-            Task::Rollback {
-                guest,
-                snapshot,
-                start,
-            } => self.roll_back(context, job, sizes, (*guest, *snapshot, *start), result),
+            Task::Rollback { .. } | Task::RestoreInPlace { .. } => {
+                self.replace_disks(context, job, sizes, result)
+            }
             Task::Clone { new, .. } | Task::Restore { new, .. } => {
                 self.create_copy(context, job, sizes, new, result)?;
                 if let Task::Restore {
@@ -79,12 +83,6 @@ impl State {
                         }
                     }
                     self.put_guest(context, guest);
-                    result.notes.extend(
-                        details
-                            .warnings
-                            .iter()
-                            .map(|text| format!("warning: {text}")),
-                    );
                 }
                 Ok(format!(
                     "finished the {} of VM {}",
@@ -148,15 +146,8 @@ impl State {
             template: with_volumes(&new.template, job),
             ..new.clone()
         };
-        let mut without_disks = GuestTemplate {
-            volumes: Vec::new(),
-            slots: Default::default(),
-            ..new.template.clone()
-        };
-        // A TPM is valid only together with its disk.
-        without_disks.hardware.pc.tpm &= !crate::state::check::has_tpm_state(&new.template);
         self.guests.check_new(new.id, &new.name)?;
-        self.check_template(new.id, &without_disks, new.failover)?;
+        self.check_template(new.id, &without_disks(&new.template), new.failover)?;
         self.check_nat_addresses(&new.template)?;
         if new.template.volumes.len() != job.volumes.len() {
             return Err(Refusal::invalid("disks", "of the VM have changed"));
@@ -174,11 +165,8 @@ impl State {
                 .notes
                 .push("failover is off, because only one node has the VM's pool".into());
         }
-        let names = new
-            .template
-            .volumes
-            .iter()
-            .map(|disk| format!("{}-{}", new.name, disk.id))
+        let names = (new.template.volumes.iter().enumerate())
+            .map(|(index, disk)| new_volume_name(&job.task, &new.name, index, &disk.id))
             .collect();
         self.record_origins(job);
         self.release_volumes(context, job, sizes, names, None);
@@ -257,6 +245,26 @@ impl State {
         self.changed(context, ObjectRef::Volume(volume.id));
         self.volumes.put(volume);
     }
+}
+
+/// The name for the volume of a disk that the VM `vm` gets from `task`.
+pub(super) fn new_volume_name(task: &Task, vm: &str, index: usize, disk: &str) -> String {
+    let details = task.restoration().and_then(|found| found.details);
+    details
+        .and_then(|details| details.volume_names.get(index)?.clone())
+        .unwrap_or_else(|| format!("{vm}-{disk}"))
+}
+
+/// The part of a template that can be checked before its volumes exist.
+pub(super) fn without_disks(template: &GuestTemplate) -> GuestTemplate {
+    let mut rest = GuestTemplate {
+        volumes: Vec::new(),
+        slots: Default::default(),
+        ..template.clone()
+    };
+    // A TPM is valid only together with its disk.
+    rest.hardware.pc.tpm &= !crate::state::check::has_tpm_state(template);
+    rest
 }
 
 pub(super) fn with_volumes(template: &GuestTemplate, job: &Job) -> GuestTemplate {

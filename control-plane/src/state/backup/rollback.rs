@@ -1,18 +1,71 @@
-//! A rollback replaces the disks of a VM (BAK-05). What could make it fail is checked before the VM is stopped.
+//! A rollback replaces the disks of a VM (BAK-05), and so does a restore in place (BAK-44). What could make it fail is checked
+//! before the VM is stopped.
 
 use godwit_proto::cluster::{
     CpuChoice, Guest, GuestTemplate, Job, JobPhase, JobResult, Object, ObjectRef, Owner, RunIntent,
     StoppedBy, Task, VmSnapshot, Volume, project_name,
 };
 use godwit_proto::device::Device;
-use godwit_proto::id::{GuestId, JobId, NodeId, SnapshotId, VolumeId};
+use godwit_proto::id::{GuestId, JobId, NodeId, VolumeId};
 
-use super::results::with_volumes;
+use super::results::{new_volume_name, with_volumes};
 use super::{JobPlace, end_tracking};
 use crate::scheduler::{Demand, Inventory, Purpose, check};
 use crate::state::guest::check_gone;
+use crate::state::guest_control::check_unprotected;
 use crate::state::replica_commands::check_undisputed;
 use crate::state::{Context, Refusal, State, VmAction, as_restarted};
+
+/// What takes the place of a VM's disks and hardware.
+#[derive(Clone, Copy)]
+pub(super) struct Replacement<'a> {
+    pub(super) guest: GuestId,
+    pub(super) template: &'a GuestTemplate,
+    /// `None` for a backup.
+    pub(super) snapshot: Option<&'a VmSnapshot>,
+}
+
+impl<'a> Replacement<'a> {
+    const fn of_snapshot(snapshot: &'a VmSnapshot) -> Self {
+        Self {
+            guest: snapshot.guest,
+            template: &snapshot.template,
+            snapshot: Some(snapshot),
+        }
+    }
+
+    /// `snapshot` is the one that `task` reads.
+    fn of(task: &'a Task, snapshot: Option<&'a VmSnapshot>) -> Result<Self, Refusal> {
+        match (task, snapshot) {
+            (Task::Rollback { .. }, Some(snapshot)) => Ok(Self::of_snapshot(snapshot)),
+            (Task::RestoreInPlace { guest, restore }, _) => Ok(Self {
+                guest: *guest,
+                template: &restore.template,
+                snapshot: None,
+            }),
+            _ => Err(Refusal::invalid("job", "replaces no disks")),
+        }
+    }
+}
+
+/// Whether a job starts `guest` afterwards, unless a user has stopped it. A restore may take hours, so it keeps the run state
+/// that the VM has at its end.
+fn wants_start(job: &Job, guest: &Guest) -> bool {
+    match job.task {
+        Task::Rollback { start, .. } => start,
+        _ => guest.intent == RunIntent::Running || job.stopped_by == Some(StoppedBy::Job),
+    }
+}
+
+/// Why a node cannot start a VM, for [`JobPlace::Nowhere`].
+pub(super) fn start_obstacle(refusal: &Refusal) -> String {
+    let error = refusal.to_coded_error();
+    let cause = match error.causes.is_empty() {
+        true => [error.message].into_iter().chain(error.fix).collect(),
+        false => error.causes,
+    };
+    cause.join("; ")
+}
 
 impl State {
     /// Checks that a rollback whose volumes are complete will succeed once its VM is off.
@@ -25,39 +78,38 @@ impl State {
         }
         self.check_replaceable(&job.task)?;
         self.check_replicated(job)?;
-        let (
-            &Task::Rollback {
-                snapshot,
-                start: true,
-                ..
-            },
-            Some(node),
-        ) = (&job.task, job.node)
-        else {
-            return Ok(());
-        };
-        let snapshot = self.table::<VmSnapshot>().want(snapshot)?;
-        if job.stopped_by == Some(StoppedBy::User)
-            && self.guests.want(snapshot.guest)?.intent == RunIntent::Stopped
-        {
-            return Ok(());
+        let new = Replacement::of(&job.task, self.snapshot_of(&job.task)?)?;
+        let guest = self.guests.want(new.guest)?;
+        let stays_off =
+            job.stopped_by == Some(StoppedBy::User) && guest.intent == RunIntent::Stopped;
+        match job.node {
+            Some(node) if wants_start(job, guest) && !stays_off => {
+                self.restart_node(new, job, node).map(drop)
+            }
+            _ => Ok(()),
         }
-        self.restart_node(snapshot, job, node).map(drop)
+    }
+
+    fn snapshot_of(&self, task: &Task) -> Result<Option<&VmSnapshot>, Refusal> {
+        task.snapshot()
+            .map(|id| self.table::<VmSnapshot>().want(id))
+            .transpose()
     }
 
     /// The job's `own` node. If that can no longer start the VM, as during a drain, another that has the new disks and the memory.
     fn restart_node(
         &self,
-        snapshot: &VmSnapshot,
+        new: Replacement<'_>,
         job: &Job,
         own: NodeId,
     ) -> Result<NodeId, Refusal> {
         let check = |node| {
-            self.check_restart(snapshot, with_volumes(&snapshot.template, job), node)
+            self.check_restart(new, with_volumes(new.template, job), node)
                 .map(|()| node)
         };
         check(own).or_else(|refusal| {
-            let needed = job.volumes.iter().chain(&snapshot.memory);
+            let memory = new.snapshot.and_then(|snapshot| snapshot.memory);
+            let needed = job.volumes.iter().chain(&memory);
             let volumes: Vec<_> = needed.filter_map(|id| self.volume(*id)).collect();
             let mut others = self
                 .trusted_readers(&volumes)
@@ -81,7 +133,7 @@ impl State {
         attempt: u32,
     ) -> Result<ObjectRef, Refusal> {
         let mut job = self.want_attempt(id, Some(attempt))?;
-        let (&Task::Rollback { guest, .. }, JobPhase::Running) = (&job.task, &job.phase) else {
+        let (Some(guest), JobPhase::Running) = (job.task.replaced_guest(), &job.phase) else {
             return Err(Refusal::invalid("job", "is not a running rollback"));
         };
         self.check_rollback(&job)?;
@@ -131,25 +183,26 @@ impl State {
         }
     }
 
-    /// Checks that `task` erases no disputed replica: the snapshot may have been copied from the damaged one.
+    /// Checks that `task` erases no disputed replica: the snapshot or the backup may have been copied from the damaged one.
     pub(super) fn check_replaceable(&self, task: &Task) -> Result<(), Refusal> {
-        let Task::Rollback { guest, .. } = *task else {
+        let Some(guest) = task.replaced_guest() else {
             return Ok(());
         };
-        self.replicated_volumes(self.guests.want(guest)?)
+        let guest = self.guests.want(guest)?;
+        // Unlike a snapshot, a backup need not be a state of this VM.
+        if task.restoration().is_some() {
+            check_unprotected(guest)?;
+        }
+        self.replicated_volumes(guest)
             .try_for_each(|(volume, _)| check_undisputed(volume))
     }
 
     /// A node that has the snapshot and can start the VM afterwards; if possible, the `preferred` one.
     pub(super) fn place_of_restart(&self, snapshot: &VmSnapshot, preferred: NodeId) -> JobPlace {
-        let check = |node| self.check_restart(snapshot, snapshot.template.clone(), node);
+        let new = Replacement::of_snapshot(snapshot);
+        let check = |node| self.check_restart(new, snapshot.template.clone(), node);
         let Err(refusal) = check(preferred) else {
             return JobPlace::On(preferred);
-        };
-        let error = refusal.to_coded_error();
-        let cause = match error.causes.is_empty() {
-            true => [error.message].into_iter().chain(error.fix).collect(),
-            false => error.causes,
         };
         let volumes: Vec<_> = snapshot
             .volumes()
@@ -160,30 +213,35 @@ impl State {
             Some(node) => JobPlace::On(node),
             None => JobPlace::Nowhere(format!(
                 "no node that has the snapshot could start the VM afterwards ({}); resolve that, or wait until the snapshot has followed its VM",
-                cause.join("; ")
+                start_obstacle(&refusal)
             )),
         }
     }
 
-    fn check_restart(
+    pub(super) fn check_restart(
         &self,
-        snapshot: &VmSnapshot,
+        new: Replacement<'_>,
         template: GuestTemplate,
         node: NodeId,
     ) -> Result<(), Refusal> {
-        let (guest, node) = (self.guests.want(snapshot.guest)?, self.nodes.want(node)?);
+        let (guest, node) = (self.guests.want(new.guest)?, self.nodes.want(node)?);
         // It starts as a stopped VM, which unlike a failover may not use a cordoned node.
         let mut restarted = Guest {
             intent: RunIntent::Stopped,
             ..as_restarted(guest)
         };
-        let resumes = self.restore_configuration(&mut restarted, snapshot, template, true);
+        let resumed = self.restore_configuration(&mut restarted, new, template, true);
+        let mut inventory = self.inventory().clone();
+        inventory.remove_guest(guest);
+        let Some(snapshot) = resumed else {
+            let demand = Demand::new(self, &inventory, &restarted, Purpose::Start);
+            return self.check_demand(guest, &demand, &inventory, node.id);
+        };
         let promised = snapshot
             .baseline
             .and_then(|id| self.baseline(id))
             .map(|baseline| &baseline.features.vendor);
         if let Some(vendor) = snapshot.cpu_vendor.as_ref().or(promised)
-            && resumes
             && *vendor != node.cpu.features.vendor
         {
             return Err(Refusal::GuestState {
@@ -195,15 +253,8 @@ impl State {
                 fix: "roll back with --no-start, then start the VM",
             });
         }
-        restarted.template.hardware.headroom =
-            snapshot.template.hardware.headroom.filter(|_| resumes);
-        let mut inventory = self.inventory().clone();
-        inventory.remove_guest(guest);
-        let demand = Demand::new(self, &inventory, &restarted, Purpose::Start);
-        match resumes {
-            true => self.check_resumes(&restarted, snapshot, &inventory, node.id),
-            false => self.check_demand(guest, &demand, &inventory, node.id),
-        }
+        restarted.template.hardware.headroom = snapshot.template.hardware.headroom;
+        self.check_resumes(&restarted, snapshot, &inventory, node.id)
     }
 
     /// Checks that a stopped VM can resume the memory of a snapshot on `node`.
@@ -231,28 +282,32 @@ impl State {
     }
 
     /// Replaces the VM's volumes with the job's, which take over their names (BAK-05).
-    pub(super) fn roll_back(
+    pub(super) fn replace_disks(
         &mut self,
         context: &Context<'_>,
         job: &Job,
         sizes: &[u64],
-        (id, snapshot, start): (GuestId, SnapshotId, bool),
         result: &mut JobResult,
     ) -> Result<String, Refusal> {
+        let snapshot = self.snapshot_of(&job.task)?.cloned();
+        let new = Replacement::of(&job.task, snapshot.as_ref())?;
+        let has_memory = new.snapshot.is_some_and(|found| found.memory.is_some());
+        let id = new.guest;
         let mut guest = self.want_stopped(id, None, VmAction::ReplaceDisks)?;
         check_gone(&guest)?;
-        let was_stopped = start && job.stopped_by == Some(StoppedBy::User);
+        let start = wants_start(job, &guest);
+        let was_stopped =
+            start && new.snapshot.is_some() && job.stopped_by == Some(StoppedBy::User);
         let start = start && !was_stopped;
         self.check_replaceable(&job.task)?;
-        let snapshot = self.table::<VmSnapshot>().want(snapshot)?.clone();
         let node = job
             .node
             .filter(|_| start)
-            .map(|own| self.restart_node(&snapshot, job, own).unwrap_or(own));
+            .map(|own| self.restart_node(new, job, own).unwrap_or(own));
         let volume_node = self.volume_node(&guest);
         self.detach(context, &guest);
         let (mut names, mut counts) = (Vec::new(), Vec::new());
-        for (disk, new) in snapshot.template.volumes.iter().zip(&job.volumes) {
+        for (index, (disk, volume)) in new.template.volumes.iter().zip(&job.volumes).enumerate() {
             let current = guest
                 .template
                 .volumes
@@ -269,7 +324,7 @@ impl State {
                     .cloned()
                 {
                     Some(old) if self.has_level_4() => {
-                        self.replace_volume(context, &old, *new);
+                        self.replace_volume(context, &old, *volume);
                         old.meta.name
                     }
                     Some(old) => {
@@ -279,7 +334,7 @@ impl State {
                         self.discard_volume(context, old.id);
                         old.meta.name
                     }
-                    None => format!("{}-{}", guest.meta.name, disk.id),
+                    None => new_volume_name(&job.task, &guest.meta.name, index, &disk.id),
                 },
             );
         }
@@ -295,21 +350,23 @@ impl State {
         for (volume, wanted) in job.volumes.iter().zip(counts) {
             self.raise_replica_count(context, *volume, wanted);
         }
-        let template = with_volumes(&snapshot.template, job);
+        let template = with_volumes(new.template, job);
         if template.hardware.pc.is_pc() || guest.template.hardware.pc.is_pc() {
             guest.controls.last_rollback = Some(job.id);
         }
-        let resumes = self.restore_configuration(&mut guest, &snapshot, template, start);
-        if was_stopped && snapshot.memory.is_some() && self.has_level_5() {
+        let resumed = self.restore_configuration(&mut guest, new, template, start);
+        let resumes = resumed.is_some();
+        if was_stopped && has_memory && self.has_level_5() {
             result.notes.push("the VM was stopped meanwhile, so it boots at its next start; roll back again to resume it".into());
         }
-        if start && snapshot.memory.is_some() && !resumes {
+        if start && has_memory && !resumes {
             result
                 .notes
                 .push("the VM was booted instead of resumed, because its NICs have changed since the snapshot".into());
         }
         (guest.intent, guest.meta.generation) = (RunIntent::Stopped, guest.meta.generation.next());
         if let Some(parked) = &mut guest.controls.parked
+            && new.snapshot.is_some()
             && std::mem::replace(&mut parked.restarts, start)
             && !start
         {
@@ -319,15 +376,19 @@ impl State {
         }
         guest.controls.change = None;
         end_tracking(&mut guest);
-        let message = format!(
-            "rolled VM {} back to snapshot {}",
-            guest.meta.name, snapshot.meta.name
-        );
+        let name = &guest.meta.name;
+        let message = match new.snapshot {
+            Some(snapshot) => format!("rolled VM {name} back to snapshot {}", snapshot.meta.name),
+            None => {
+                let backup = job.task.restoration().map_or("", |found| found.backup);
+                format!("restored VM {name} in place from backup {backup:.8}")
+            }
+        };
         self.attach(context, &guest);
         self.put_guest(context, guest);
         self.end_drains(context, volume_node.as_slice());
         if let Some(node) = node {
-            match self.start_with(context, id, node, None, resumes.then_some(&snapshot)) {
+            match self.start_with(context, id, node, None, resumed) {
                 Ok(_) => {
                     result.resumes = self
                         .guest(id)
@@ -374,14 +435,14 @@ impl State {
         }
     }
 
-    /// Gives `guest` the snapshot's `template`. Returns whether it resumes the snapshot's memory.
-    fn restore_configuration(
+    /// Gives `guest` the `template` of `new`. Returns the snapshot whose memory it resumes.
+    fn restore_configuration<'a>(
         &self,
         guest: &mut Guest,
-        snapshot: &VmSnapshot,
+        new: Replacement<'a>,
         mut template: GuestTemplate,
         start: bool,
-    ) -> bool {
+    ) -> Option<&'a VmSnapshot> {
         // Where the VM may run and what it may send are policies, which a rollback must not undo.
         template
             .node_selector
@@ -407,17 +468,20 @@ impl State {
         }
         let macs =
             |template: &GuestTemplate| Vec::from_iter(template.networks.iter().map(|nic| nic.mac));
-        let has_same_nics =
-            networks(&template) == before && macs(&template) == macs(&snapshot.template);
-        let resumes = start && snapshot.memory.is_some() && has_same_nics;
+        let has_same_nics = networks(&template) == before && macs(&template) == macs(new.template);
+        let resumed = new
+            .snapshot
+            .filter(|snapshot| start && snapshot.memory.is_some() && has_same_nics);
+        let resumes = resumed.is_some();
         template.hardware.headroom = None;
         if resumes || template.cpu != guest.template.cpu {
             let is_promised = resumes || template.cpu == CpuChoice::Cluster;
-            guest.baseline = snapshot
-                .baseline
+            guest.baseline = new
+                .snapshot
+                .and_then(|snapshot| snapshot.baseline)
                 .filter(|baseline| is_promised && self.baseline(*baseline).is_some());
         }
         guest.template = template;
-        resumes
+        resumed
     }
 }

@@ -39,7 +39,7 @@ impl State {
     /// The volumes that a task copies, in the order of its disks.
     #[must_use]
     pub fn volumes_read_by(&self, task: &Task) -> Vec<&Volume> {
-        let template = match (task.snapshot(), task.guest()) {
+        let template = match (task.snapshot(), task.source_guest()) {
             (Some(snapshot), _) => self
                 .object::<VmSnapshot>(snapshot)
                 .map(|snapshot| &snapshot.template),
@@ -117,7 +117,17 @@ impl State {
                 .and_then(|snapshot| self.object::<VmSnapshot>(snapshot)),
             guest,
         ) {
-            (Some(Restoration { node, disks, .. }), ..) => {
+            (Some(restored @ Restoration { node: None, .. }), _, Some(guest)) => {
+                self.place_in_place(id, guest, restored)
+            }
+            (
+                Some(Restoration {
+                    node: Some(node),
+                    disks,
+                    ..
+                }),
+                ..,
+            ) => {
                 let has_pools =
                     |node: &Node| disks.iter().all(|disk| node.pools.contains(&disk.pool));
                 match self
@@ -181,7 +191,7 @@ impl State {
     }
 
     /// Why the cluster cannot tell whether the VM is running, if so.
-    fn why_lost(&self, guest: &Guest) -> Option<String> {
+    pub(super) fn why_lost(&self, guest: &Guest) -> Option<String> {
         let name = &guest.meta.name;
         match guest.ownership.owner {
             Owner::Node { node, .. } if !self.holds_lease(node) => {

@@ -51,7 +51,9 @@ impl VmAction {
             | Task::Clone { snapshot: None, .. }
             | Task::Backup { .. }
             | Task::Template { .. } => Some((Self::QueueRead, Self::Read)),
-            Task::Rollback { .. } => Some((Self::QueueRollback, Self::BeginRollback)),
+            Task::Rollback { .. } | Task::RestoreInPlace { .. } => {
+                Some((Self::QueueRollback, Self::BeginRollback))
+            }
             Task::Clone {
                 snapshot: Some(_), ..
             }
@@ -206,8 +208,8 @@ impl State {
 fn activity_of(job: &Job) -> Activity {
     let is_running = job.phase == JobPhase::Running;
     match job.task {
-        Task::Rollback { .. } if is_running => Activity::Rollback,
-        Task::Rollback { .. } => Activity::QueuedRollback,
+        Task::Rollback { .. } | Task::RestoreInPlace { .. } if is_running => Activity::Rollback,
+        Task::Rollback { .. } | Task::RestoreInPlace { .. } => Activity::QueuedRollback,
         Task::Clone {
             snapshot: Some(_), ..
         } => Activity::SnapshotClone,

@@ -1,6 +1,7 @@
 //! The conflict table: which action on a VM is possible during which activity (OPS-03).
 //!
 //! Commands are rejected by it, and jobs and planners wait by it. A stop and a failover have no row: they wait for nothing.
+//! A restore in place counts as a rollback.
 
 /// Something that a user, a job or a planner is about to do to a VM.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -19,6 +19,7 @@ mod growth;
 mod guest_control;
 mod hardware_change;
 mod images;
+mod in_place;
 mod interrupted_operations;
 mod jobs;
 mod member_effects;

@@ -28,7 +28,7 @@ impl Cluster {
         job
     }
 
-    fn stop_by_job(&mut self, job: JobId) {
+    pub(super) fn stop_by_job(&mut self, job: JobId) {
         match self.state().has_level_4() {
             true => self
                 .apply(Command::Backup(BackupCommand::StopForRollback {

@@ -10,6 +10,7 @@ pub(crate) fn snapshot(guest: GuestId, name: &str, memory: bool) -> Task {
         guest,
         name: name.into(),
         memory,
+        description: String::new(),
     }
 }
 

@@ -98,6 +98,7 @@ fn destination(command: &Command) -> Option<Destination<'_>> {
         Command::Backup(BackupCommand::CreateJob(_, task)) => match &**task {
             Task::Template { image, .. } => New("image", image),
             Task::Backup { target, .. } => Existing(ObjectRef::Target(*target)),
+            Task::RestoreInPlace { guest, .. } => Existing(ObjectRef::Guest(*guest)),
             task => New("VM", &task.new_guest()?.name),
         },
         _ => return None,

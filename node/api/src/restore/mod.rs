@@ -2,6 +2,7 @@
 //!
 //! A warning has no `: `, because the members of a project do not see what follows one.
 
+pub(crate) mod in_place;
 pub(crate) mod omissions;
 
 use godwit_control_plane::scheduler::Purpose;
@@ -11,7 +12,7 @@ use godwit_proto::api::{
 };
 use godwit_proto::cluster::{
     AccessRole, Guest, GuestPreferences, Network, NewGuest, OriginalVolume, PlannedVolume, Pool,
-    PoolKind, RestoreDetails, Volume, VolumeDamage, limits,
+    PoolKind, RestoreDetails, Volume, VolumeDamage, limits, project_name,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::firmware::Firmware;
@@ -126,7 +127,7 @@ pub(crate) fn plan(
             ErrorCode::AlreadyExists,
             format!("VM {} exists", wanted.name),
         )
-        .with_fix("restore the backup under another name with --name, or delete that VM first"));
+        .with_fix("restore over it with --replace, or under another name with --name"));
     }
     if request.isolated {
         wanted.labels = [(GuestPreferences::NO_BACKUP_LABEL.into(), "true".into())].into();
@@ -174,8 +175,13 @@ pub(crate) fn plan(
             .warnings
             .push("a hardware change that was pending at the backup is not restored".into());
     }
-    if new.name == original.name {
-        planner.check_volume_names(original, &new);
+    let names = (original.disks.iter().zip(&new.template.volumes))
+        .filter(|_| new.name == original.name)
+        .map(|(old, disk)| planner.volume_name(&new.name, &disk.id, &old.volume));
+    let mut volume_names = Vec::from_iter(names);
+    // A list that is not empty requires feature level 5.
+    if !state.has_level_5() {
+        volume_names.clear();
     }
     let replaced = disks.iter().filter(|_| is_same && !request.isolated);
     let originals = replaced.map(original_volume).collect();
@@ -190,6 +196,7 @@ pub(crate) fn plan(
             damage,
             warnings: bounded(planner.warnings),
             skips_damage: request.skip_damaged,
+            volume_names,
         },
     })
 }
@@ -304,20 +311,23 @@ impl Planner<'_> {
         }
     }
 
-    fn check_volume_names(&mut self, original: &CreateGuest, new: &NewGuest) {
-        for (old, disk) in original.disks.iter().zip(&new.template.volumes) {
-            let name = format!("{}-{}", new.name, disk.id);
-            let suffix = self
-                .state
-                .object_named::<Volume>(&name)
-                .map_or("", |_| " with a suffix");
-            if name != old.volume || !suffix.is_empty() {
-                self.warnings.push(format!(
-                    "volume {} is restored as {name}{suffix}",
-                    old.volume
-                ));
-            }
+    /// The `old` name of a disk's volume, if the VM with the name `vm` can have it again.
+    fn volume_name(&mut self, vm: &str, disk: &str, old: &str) -> Option<String> {
+        let is_free = |name: &str| self.state.object_named::<Volume>(name).is_none();
+        if self.state.has_level_5()
+            && check_volume_name(old).is_ok()
+            && project_name::project(old) == project_name::project(vm)
+            && is_free(old)
+        {
+            return Some(old.into());
         }
+        let name = format!("{vm}-{disk}");
+        let suffix = if is_free(&name) { "" } else { " with a suffix" };
+        if name != old || !suffix.is_empty() {
+            self.warnings
+                .push(format!("volume {old} is restored as {name}{suffix}"));
+        }
+        None
     }
 
     fn disk(
@@ -358,11 +368,6 @@ impl Planner<'_> {
                 ));
             }
         }
-        if damage.is_some() {
-            self.warnings.push(format!(
-                "disk {id} was marked as damaged at the backup; an older backup may be intact"
-            ));
-        }
         Ok((
             PlannedVolume {
                 pool: pool.id,
@@ -370,12 +375,20 @@ impl Planner<'_> {
                 data_bytes: *data_bytes,
                 replicas,
             },
-            damage.map(|(offset, bytes)| VolumeDamage {
-                bytes,
-                offset,
-                found: state.now(),
-            }),
+            self.damage(id, *damage),
         ))
+    }
+
+    fn damage(&mut self, disk: &str, marked: Option<(u64, u64)>) -> Option<VolumeDamage> {
+        let (offset, bytes) = marked?;
+        self.warnings.push(format!(
+            "disk {disk} was marked as damaged at the backup; an older backup may be intact"
+        ));
+        Some(VolumeDamage {
+            bytes,
+            offset,
+            found: self.state.now(),
+        })
     }
 }
 

@@ -16,8 +16,8 @@ use godwit_proto::api::{
 };
 use godwit_proto::cluster::{
     AccessRole, BackupCommand, BackupDisk, BackupTarget, BootTest, Command, Job, NewBackupVolume,
-    NewGuest, Node, PlannedVolume, Pool, PoolKind, ResourceCommand, Scheduling, Task, Volume,
-    project_name,
+    NewGuest, Node, PlannedVolume, Pool, PoolKind, ResourceCommand, RunIntent, Scheduling, Task,
+    Volume, project_name,
 };
 use godwit_proto::codes::CodedError;
 use godwit_proto::codes::ErrorCode::{
@@ -43,7 +43,7 @@ use super::jobs::{queue, queues};
 use crate::access::Scoped;
 use crate::collection::Collection;
 use crate::connection::Connection;
-use crate::restore::{Plan, plan, raise_memory_for_firmware, replace_forbidden_files};
+use crate::restore::{Plan, in_place, plan, raise_memory_for_firmware, replace_forbidden_files};
 
 const TARGET_ERRORS: &[ErrorCode] = &[Disk, Busy, InUse, TimedOut, SnapshotInvalid];
 
@@ -88,10 +88,10 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .post(
             &path("restore"),
             restore,
-            queues("restoreBackup", "Creates a VM from a backup.").fails(TARGET_ERRORS),
+            queues("restoreBackup", "Creates a VM from a backup, or restores one in place.").fails(TARGET_ERRORS),
         )
-        .note("The VM gets a new ID. It keeps its MAC addresses, its published ports and its UUID unless it gets another name or they are in use. The notes of the job name everything that differs.")
-        .fails(&[SnapshotNewer, Unschedulable, ErrorCode::FeatureLevel])
+        .note("A new VM gets a new ID. It keeps its MAC addresses, its published ports and its UUID unless it gets another name or they are in use. With `replace`, the existing VM gets the backup's disks and hardware, and keeps its ID, NICs, policies and volume names. If it is running, it is forced off once the new disks are complete, and starts again. Its old files become retained copies. The notes of the job name everything that differs.")
+        .fails(&[SnapshotNewer, Unschedulable, ErrorCode::FeatureLevel, ErrorCode::NoRoomForNodeLoss])
         .post(
             &path("volumes"),
             create_volume,
@@ -434,6 +434,30 @@ async fn restore(
 ) -> Result<Response, ApiError> {
     let (target, mut definition) = describe(&api, &time, &name, &request.backup).await?;
     let memory = raise_memory_for_firmware(&mut definition.guest);
+    if request.replace {
+        let id =
+            api.look(|state| in_place::find_vm(state, &definition, &request).map(|vm| vm.id))?;
+        // An operator may have given the VM host files that the caller could not.
+        let files = match api.look(|state| in_place::boots_alike(state, id, &definition.guest)) {
+            true => None,
+            false => replace_forbidden_files(&api, &mut definition.guest).await?,
+        };
+        return queue(&api, &asked, |state| {
+            let vm = find::guest(state, &id.to_string())?;
+            let warnings = Vec::from_iter(memory.iter().chain(&files).cloned());
+            let restore = in_place::plan(state, (target, &definition), &request, vm, warnings)?;
+            let wanted = restore.template.clone();
+            let task = Task::RestoreInPlace {
+                guest: id,
+                restore: Box::new(restore),
+            };
+            if vm.intent == RunIntent::Running {
+                super::snapshots::check_reserve(state, &wanted, &task)?;
+            }
+            Ok(task)
+        })
+        .await;
+    }
     let files = replace_forbidden_files(&api, &mut definition.guest).await?;
     let job = JobId::from_bytes(random::id()?);
     let id = GuestId::from_bytes(random::id()?);

@@ -6,12 +6,12 @@ use axum::response::Response;
 use godwit_control_plane::plan::{check_room, check_room_to_start};
 use godwit_control_plane::state::JobPlace;
 use godwit_proto::api::{
-    self, CONSOLE_PROTOCOL, CloneGuest, Consistency, CreateSnapshot, CreateTemplate, GuestAgent,
+    self, CONSOLE_PROTOCOL, CloneGuest, Consistency, CreateTemplate, GuestAgent, NewSnapshot,
     Rollback,
 };
 use godwit_proto::cluster::{
-    AccessRole, BackupCommand, Command, GuestCommand, GuestControl, ObjectRef, RunIntent, Task,
-    VmSnapshot, Volume,
+    AccessRole, BackupCommand, Command, GuestCommand, GuestControl, GuestTemplate, ObjectRef,
+    RunIntent, Task, VmSnapshot, Volume,
 };
 use godwit_proto::codes::CodedError;
 use godwit_proto::codes::ErrorCode::{
@@ -70,6 +70,7 @@ impl Collection for VmSnapshot {
                 .collect(),
             degraded: volumes.iter().any(is_degraded),
             damaged: volumes.iter().any(|volume| volume.damage().is_some()),
+            description: self.description.clone(),
         }
     }
 }
@@ -138,13 +139,14 @@ pub(super) fn routes(routes: Routes) -> Routes {
 
 async fn create(
     api: Api,
-    Update(name, asked, request): Update<CreateSnapshot>,
+    Update(name, asked, request): Update<NewSnapshot>,
 ) -> Result<Response, ApiError> {
     let task = |state: &Scoped<'_>| {
         Ok(Task::Snapshot {
             guest: find::guest(state, &name)?.id,
             name: request.name.clone(),
             memory: request.memory,
+            description: request.description.clone(),
         })
     };
     queue(&api, &asked, task).await
@@ -172,21 +174,27 @@ async fn roll_back(
             snapshot: snapshot.id,
             start,
         };
-        if start && state.access.role_in(None) < Some(AccessRole::Operator) {
-            check_reserve(state, snapshot, &task)?;
+        if start {
+            check_reserve(state, &snapshot.template, &task)?;
         }
         Ok(task)
     })
     .await
 }
 
-/// A rollback can start a VM or enlarge it, for which a member may not use the failover capacity.
-fn check_reserve(state: &Scoped<'_>, snapshot: &VmSnapshot, task: &Task) -> Result<(), CodedError> {
-    let Some(mut guest) = state.guest(snapshot.guest).cloned() else {
+/// A rollback or a restore in place can start a VM or enlarge it, for which a member may not use the failover capacity.
+pub(super) fn check_reserve(
+    state: &Scoped<'_>,
+    wanted: &GuestTemplate,
+    task: &Task,
+) -> Result<(), CodedError> {
+    let guest = task.guest().and_then(|id| state.guest(id));
+    let guest = guest.filter(|_| state.access.role_in(None) < Some(AccessRole::Operator));
+    let Some(mut guest) = guest.cloned() else {
         return Ok(());
     };
-    guest.template.vcpus = snapshot.template.vcpus;
-    guest.template.memory_bytes = snapshot.template.memory_bytes;
+    guest.template.vcpus = wanted.vcpus;
+    guest.template.memory_bytes = wanted.memory_bytes;
     if guest.ownership.hosts().next().is_some() {
         let control = Box::new(GuestControl::Change {
             wanted: Box::new(guest.template),

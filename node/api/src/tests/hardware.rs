@@ -64,6 +64,7 @@ impl World {
             guest: web.id,
             name: "s".into(),
             memory: false,
+            description: String::new(),
         };
         let JobPlace::On(node) = self.fake.state().place_of_task(job, &task) else {
             panic!("the job has no node");

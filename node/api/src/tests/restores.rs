@@ -75,7 +75,7 @@ async fn a_restore_returns_every_setting() {
         "guest.labels": {"publish-tcp-8080": "80", "ssh-user": "me", "stop-grace": "9", "image": "base", "tier": "db"},
         "guest.tuning": {"pinned": true, "start_priority": 9, "cpu_weight": 300, "disk_iops": 50},
         "guest.networks.0.anti_spoofing": false, "guest.disks.0.read_only": true,
-        "disks.0.original": {"id": UUID, "name": "red/root"},
+        "guest.disks.0.volume": "red/lost-root", "disks.0.original": {"id": UUID, "name": "red/root"},
         "guest.failover": {"restart": {}}, "standby": true,
     });
     let (mut before, after, notes) = restore(&changes, json!({}), false).await;
@@ -115,7 +115,15 @@ async fn a_restore_names_what_it_cannot_return() {
             json!({"guest.networks.0.mac": "52:54:00:00:00:00"}),
             "MAC address",
         ),
-        (json!({"guest.disks.0.volume": "red/old"}), "volume red/old"),
+        (
+            json!({"guest.disks.0.volume": "red/data"}),
+            "volume red/data",
+        ),
+        (
+            json!({"guest.disks.0.volume": "blue/new"}),
+            "volume blue/new",
+        ),
+        (json!({"guest.disks.0.volume": "red/A.b"}), "volume red/A.b"),
         (
             json!({"guest.node_selector": {"disk": "none"}}),
             "no node can run",
@@ -166,4 +174,111 @@ async fn another_network_replaces_only_the_missing_ones_if_there_are_any() {
         assert!(networks.eq(expected));
         assert!(notes.contains(&format!("instead of {second}")), "{notes}");
     }
+}
+
+const RESTORE: &str = "/v1/backup-targets/offsite/restore";
+const DB: &str = "/v1/guests/red%2Fdb";
+
+/// The teams' cluster, in which no job is queued for `red/db`.
+async fn idle_world() -> World {
+    let world = World::with_teams().await;
+    world
+        .post_empty("/v1/jobs/red%2Fsnapshot-db/cancel")
+        .await
+        .ok();
+    world
+}
+
+#[tokio::test]
+async fn a_restore_in_place_returns_the_hardware_and_keeps_the_identity() {
+    let world = idle_world().await;
+    {
+        let mut backups = world.fake.backups.lock().unwrap();
+        let saved = &mut backups.get_mut(&backup_id(1)).unwrap().1.guest;
+        (saved.vcpus, saved.labels) = (2, [("old".into(), "label".into())].into());
+        (saved.disks[0].slot, saved.disks[0].volume) = (Some(4), "red/other".into());
+        let nic = &mut saved.networks[0];
+        (nic.network, nic.mac, nic.slot) = ("gone".into(), None, Some(9));
+    }
+    let before = world.get(DB).await.ok();
+    let member = world.member("operator").await;
+    let exists = member.post(RESTORE, json!({"backup": backup_id(1)})).await;
+    assert!(exists.body.to_string().contains("--replace"));
+    let request = json!({"backup": backup_id(1), "replace": true});
+    let job = member.post(RESTORE, request).await.ok();
+    let id = job["id"].as_str().unwrap();
+    world.run_job(id.parse().unwrap());
+
+    let after = world.get(DB).await.ok();
+    for kept in [
+        "/id",
+        "/labels",
+        "/intent",
+        "/disks/0/volume",
+        "/networks/0/network",
+        "/networks/0/mac",
+    ] {
+        assert_eq!(after.pointer(kept), before.pointer(kept), "{kept}");
+    }
+    let restored = ["/vcpus", "/disks/0/slot", "/networks/0/slot"];
+    assert_eq!(
+        restored.map(|path| after.pointer(path).and_then(Value::as_u64)),
+        [2, 4, 9].map(Some)
+    );
+    let notes = member.get(&format!("/v1/jobs/{id}")).await.ok()["result"]["notes"].to_string();
+    assert!(
+        notes.contains("(vcpus)") && !notes.contains("another VM"),
+        "{notes}"
+    );
+}
+
+#[tokio::test]
+async fn a_restore_in_place_stays_within_its_project_and_its_quota() {
+    let world = idle_world().await;
+    let (member, viewer) = (world.member("operator").await, world.member("viewer").await);
+    for (caller, backup, mut request, status) in [
+        (&member, 2, json!({"name": "red/db"}), 404),
+        (&member, 1, json!({"name": "blue/hidden-db"}), 403),
+        (&world, 2, json!({"name": "red/db"}), 400),
+        (&world, 1, json!({"name": "blue/hidden-db"}), 400),
+        (&viewer, 1, json!({}), 403),
+        (&member, 1, json!({"name": "absent"}), 404),
+        (&member, 1, json!({"isolated": true}), 400),
+    ] {
+        (request["backup"], request["replace"]) = (backup_id(backup).into(), true.into());
+        let response = caller.post(RESTORE, request.clone()).await;
+        assert_eq!(response.status, status, "{request}: {}", response.body);
+    }
+    // The old and the new disks exist together for a while.
+    let used = world.get("/v1/projects/red").await.ok()["used"]["disk_bytes"].clone();
+    world
+        .put("/v1/projects/red/quota", json!({"disk_bytes": used}))
+        .await
+        .ok();
+    let response = member
+        .post(RESTORE, json!({"backup": backup_id(1), "replace": true}))
+        .await;
+    assert!(
+        response.body.to_string().contains("quota"),
+        "{}",
+        response.body
+    );
+}
+
+#[tokio::test]
+async fn the_description_of_a_snapshot_is_one_line_of_text() {
+    let world = idle_world().await;
+    let path = format!("{DB}/snapshots");
+    for text in ["a\nb".to_owned(), "\u{1b}[2J".into(), "x".repeat(5000)] {
+        let request = json!({"name": "noted", "description": text});
+        assert_eq!(world.post(&path, request).await.status, 400);
+    }
+    let text = "<b>before</b> the \"upgrade\"";
+    let job = world
+        .post(&path, json!({"name": "noted", "description": text}))
+        .await
+        .ok();
+    world.run_job(job["id"].as_str().unwrap().parse().unwrap());
+    let shown = world.get("/v1/snapshots/red%2Fdb.noted").await.ok();
+    assert_eq!(shown["description"], text);
 }

@@ -377,6 +377,7 @@ impl Workload {
                 None => self.copies.floors_of(&known.vm),
             };
             let shape = (blocks, listed.and_then(|backup| backup.consistency));
+            known.last_write = disks.first().map_or(0, CanaryDisk::last);
             known.writes = Some(self.judge_copy(&what, (&known.vm, floors), disks, shape));
         }
         self.backups.known.insert(id.into(), known);

@@ -81,6 +81,8 @@ struct Known {
     digests: Option<Vec<u64>>,
     /// The writes that it has on each disk, once it has been restored.
     writes: Option<Vec<u64>>,
+    /// The last write that it has on its first disk, which may follow a gap.
+    last_write: u64,
     /// Why it need not exist any more.
     end: Option<End>,
 }
@@ -139,6 +141,20 @@ impl Backups {
 
     pub(crate) fn writes_of(&self, backup: &str) -> Option<Vec<u64>> {
         self.known.get(backup)?.writes.clone()
+    }
+
+    /// The ID of the latest backup of `vm` that a check has restored, its last write, and its complete writes on each disk.
+    pub(crate) fn last_verified(&self, vm: &Guest) -> Option<(String, u64, Vec<u64>)> {
+        let existing = self.known.values().filter(|known| known.end.is_none());
+        let verified = existing.filter_map(|known| {
+            let listed = known
+                .listed
+                .as_ref()
+                .filter(|one| one.source.vm_id == vm.id)?;
+            Some((listed, known.last_write, known.writes.as_ref()?))
+        });
+        let (listed, last, writes) = verified.max_by_key(|(listed, ..)| listed.time.0)?;
+        Some((listed.id.clone(), last, writes.clone()))
     }
 
     /// Called when a VM's disks may go back in time before its queued backups begin.

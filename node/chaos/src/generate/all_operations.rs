@@ -38,6 +38,8 @@ pub(crate) struct AllOperations {
     outage: &'static str,
     /// The types that this round has drawn.
     drawn: Vec<OperationType>,
+    /// Whether the last restore was in place. The two kinds alternate, so that seeds keep their other steps.
+    was_in_place: bool,
 }
 
 impl AllOperations {
@@ -73,6 +75,7 @@ impl AllOperations {
         Self {
             base,
             vms: vms as u64,
+            was_in_place: false,
             outage: outage.name(),
             drawn: Vec::new(),
         }
@@ -121,7 +124,15 @@ impl AllOperations {
             OperationType::Clone => (begin("clone", &vm), 2),
             OperationType::Template => (begin("template", &vm), 2),
             OperationType::Backup => (begin("backup", &vm), 2),
-            OperationType::Restore => (begin("restore-backup", &vm), 2),
+            OperationType::Restore => {
+                self.was_in_place ^= true;
+                let option = if self.was_in_place {
+                    " replace=yes"
+                } else {
+                    ""
+                };
+                (begin("restore-backup", &vm) + option, 2)
+            }
             OperationType::Verify => (begin("verify-backups", &vm), 1),
             OperationType::BootTest => (begin("boot-test", &vm), 2),
             OperationType::Repair => (begin("repair-backups", &vm), 1),

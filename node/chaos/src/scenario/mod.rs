@@ -213,7 +213,7 @@ impl Operation {
                 CopyKind::Template => OperationType::Template,
                 CopyKind::BootTest => OperationType::BootTest,
                 CopyKind::Clone => OperationType::Clone,
-                CopyKind::Restore => OperationType::Restore,
+                CopyKind::Restore | CopyKind::RestoreInPlace => OperationType::Restore,
                 CopyKind::Verify => OperationType::Verify,
                 CopyKind::Repair => OperationType::Repair,
                 CopyKind::Prune => OperationType::Prune,
@@ -258,6 +258,8 @@ pub(crate) enum CopyKind {
     Clone,
     /// Of the latest backup, as a new VM.
     Restore,
+    /// Of the latest backup that a check has read, over the VM.
+    RestoreInPlace,
     Verify,
     /// Deletes the VM's older backups first.
     Prune,

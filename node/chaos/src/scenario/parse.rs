@@ -560,7 +560,10 @@ impl Known<'_> {
                         "template" => CopyKind::Template,
                         "boot-test" => CopyKind::BootTest,
                         "clone" => CopyKind::Clone,
-                        "restore-backup" => CopyKind::Restore,
+                        "restore-backup" => match args.flag("replace")? {
+                            true => CopyKind::RestoreInPlace,
+                            false => CopyKind::Restore,
+                        },
                         "verify-backups" => CopyKind::Verify,
                         "prune-backups" => CopyKind::Prune,
                         "repair-backups" => CopyKind::Repair,

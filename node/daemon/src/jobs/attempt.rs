@@ -240,7 +240,7 @@ impl Jobs {
             self.replicate(job, outcome.sizes.clone(), &clones).await?;
         }
         match &job.task {
-            Task::Rollback { guest, .. } => {
+            Task::Rollback { guest, .. } | Task::RestoreInPlace { guest, .. } => {
                 self.log.linearize().await?;
                 if self.log.with_state(State::has_level_4) {
                     let stop = BackupCommand::StopForRollback {

@@ -136,7 +136,7 @@ impl Jobs {
         // Users are waiting for the jobs that do not have a target.
         queued.sort_by_key(|job| {
             (
-                job.task.target().is_some() && job.task.new_guest().is_none(),
+                job.task.target().is_some() && job.task.restoration().is_none(),
                 job.meta.revision,
             )
         });

@@ -126,15 +126,15 @@ impl Jobs {
                     Box::new(order.ok_or_else(interrupted)?),
                 )
             }
-            Task::Restore { .. } | Task::BootTest(_) => {
+            Task::Restore { .. } | Task::RestoreInPlace { .. } | Task::BootTest(_) => {
                 let restored = job.task.restoration().ok_or_else(vanished)?;
-                let disks = restored.new.template.volumes.iter();
+                let disks = restored.template.volumes.iter();
                 let files = disks.map(|disk| godwit_api::disk_file_name(&disk.id));
                 Order::Restore(
                     self.access(restored.target).await?,
                     parse(restored.backup)?,
                     files.zip(outputs).collect(),
-                    matches!(&job.task, Task::Restore { details: Some(details), .. } if details.skips_damage),
+                    restored.details.is_some_and(|details| details.skips_damage),
                 )
             }
             Task::Template { disk, .. } => {

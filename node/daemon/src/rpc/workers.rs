@@ -346,9 +346,8 @@ impl Worker<'_> {
 
     fn may_stop(&self, vm: GuestId) -> bool {
         self.tasks().any(|task| match task {
-            Task::Rollback { guest, .. } => *guest == vm,
             Task::BootTest(test) => test.new.id == vm,
-            _ => false,
+            _ => task.replaced_guest() == Some(vm),
         })
     }
 }

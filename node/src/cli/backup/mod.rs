@@ -3,6 +3,7 @@
 mod boot_test;
 mod files;
 mod repair;
+mod restore;
 mod schedule;
 mod select;
 mod target;
@@ -11,21 +12,19 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use godwit_proto::api::{
-    Backup, BackupList, CreateBackup, Guest, RestoreFromBackup, VerifyBackups,
-};
+use godwit_proto::api::{Backup, BackupList, CreateBackup, Guest, VerifyBackups};
 use godwit_proto::codes::CodedError;
 use godwit_system::size::bytes;
 use serde_json::json;
 
 use self::select::{Which, short};
 use crate::cli::common::confirm::Confirm;
-use crate::cli::common::current_project::beside;
 use crate::cli::common::find::Purpose;
 use crate::cli::common::session::{Reach, Session};
 use crate::cli::common::table::Table;
 use crate::cli::common::waiting::Wait;
 use crate::cli::operation::job::{self, quality};
+use crate::cli::vm::Selection;
 
 pub(super) use self::files::read_files;
 pub(super) use self::select::{local_time, parse_time};
@@ -49,10 +48,10 @@ enum Command {
     #[command(subcommand)]
     Target(target::Command),
     Schedule(schedule::Schedule),
-    /// Back up a running or stopped VM now
+    /// Back up running or stopped VMs now
     Create {
-        /// VM name or ID
-        vm: String,
+        #[command(flatten)]
+        vms: Selection,
         #[command(flatten)]
         target: target::Choice,
         /// Read all data, not only what has changed; only new data is stored either way
@@ -71,7 +70,7 @@ enum Command {
     Ls(files::Ls),
     Extract(files::Extract),
     Attach(files::Attach),
-    Restore(Restore),
+    Restore(restore::Restore),
     Verify(Verify),
     Repair(repair::Repair),
     /// Delete a backup; `godwit backup prune` frees its space
@@ -94,40 +93,6 @@ enum Command {
         #[command(flatten)]
         wait: Wait,
     },
-}
-
-/// Create a stopped VM from a backup; this never overwrites a VM
-#[derive(Args, Debug)]
-struct Restore {
-    /// Name that the VM had
-    vm: String,
-    #[command(flatten)]
-    which: Which,
-    #[command(flatten)]
-    target: target::Choice,
-    /// Name of the new VM, which then gets new MAC addresses [default: the original name]
-    #[arg(long, value_name = "NAME")]
-    name: Option<String>,
-    /// Pool for all disks [default: the pools with the original names]
-    #[arg(long, value_name = "POOL")]
-    pool: Option<String>,
-    /// Network for the NICs whose network does not exist or, if all exist, for all NICs [default: the networks with the original names]
-    #[arg(long, value_name = "NETWORK")]
-    network: Option<String>,
-    /// Omit the NICs, labels, replicas and failover policy, and keep the VM out of schedules, to look at the backup safely
-    #[arg(long, conflicts_with_all = ["network", "replicas"])]
-    isolated: bool,
-    /// Node that writes the disks [default: chosen by the scheduler]
-    #[arg(long, value_name = "NODE")]
-    node: Option<String>,
-    /// Number of replicas in a local pool [default: the original number, as far as there are nodes]
-    #[arg(long, value_name = "N")]
-    replicas: Option<u8>,
-    /// Continue past lost parts of the backup: they become zeros, and the affected ranges and files are listed
-    #[arg(long)]
-    skip_damaged: bool,
-    #[command(flatten)]
-    wait: Wait,
 }
 
 /// Read the data of backups back, and optionally boot them
@@ -160,24 +125,26 @@ impl Command {
             Self::Target(command) => command.run(session),
             Self::Schedule(schedule) => schedule.run(session),
             Self::Create {
-                vm,
+                vms,
                 target,
                 full,
                 wait,
             } => {
-                let vm = session.find::<Guest>(vm, Purpose::Use)?;
                 let request = CreateBackup {
                     target: target.find(session)?,
                     full: *full,
                 };
-                let call = session.client.create_backup(&vm, &request);
-                job::run(session, call, *wait, |result| {
-                    let id = short(result.backup.as_deref().unwrap_or_default());
-                    let (read, stored) = (bytes(result.read_bytes), bytes(result.stored_bytes));
-                    format!(
-                        "created backup {id} of VM {vm}: read {read}, stored {stored}, {}",
-                        quality(result)
-                    )
+                vms.each(session, Purpose::Use, |session, vm| {
+                    let name = session.get::<Guest>(vm)?.name;
+                    let call = session.client.create_backup(vm, &request);
+                    job::run(session, call, *wait, |result| {
+                        let id = short(result.backup.as_deref().unwrap_or_default());
+                        let (read, stored) = (bytes(result.read_bytes), bytes(result.stored_bytes));
+                        format!(
+                            "created backup {id} of VM {name}: read {read}, stored {stored}, {}",
+                            quality(result)
+                        )
+                    })
                 })
             }
             Self::List { vm, target } => print_list(
@@ -219,32 +186,6 @@ impl Command {
                 })
             }
         }
-    }
-}
-
-impl Restore {
-    fn run(&self, session: &Session) -> Result<(), CodedError> {
-        let target = self.target.find(session)?;
-        let list = backups(session, &target)?;
-        let vm = session.stored_name(&self.vm)?;
-        let warn = |text: String| session.warn(&[text]);
-        let backup = self.which.find(&list.items, Some(&vm), warn)?;
-        let request = RestoreFromBackup {
-            backup: backup.id.clone(),
-            name: self.name.clone(),
-            pool: self.pool.clone(),
-            network: self.network.clone(),
-            node: self.node.clone(),
-            replicas: self.replicas,
-            isolated: self.isolated,
-            skip_damaged: self.skip_damaged,
-        };
-        let name = beside(&vm, self.name.as_ref().unwrap_or(&vm));
-        let call = session.client.restore_from_backup(&target, &request);
-        job::run(session, call, self.wait, |_| {
-            let backup = select::describe(backup);
-            format!("created VM {name} from {backup}; start it with `godwit vm start {name}`")
-        })
     }
 }
 

@@ -43,7 +43,6 @@ pub(super) struct Selected {
 
 impl Selection {
     /// For a command that declares the arguments itself. Only one of the three may be given.
-    #[expect(dead_code, reason = "no command declares them itself yet")]
     pub(in crate::cli) const fn new(
         names: Vec<String>,
         selector: Vec<Assignment>,

@@ -1,10 +1,11 @@
-//! `godwit vm snapshot`, `snapshots`, `rollback` and `clone`.
+//! `godwit vm snapshots`, `rollback` and `clone`.
 
 use std::time::{Duration, Instant};
 
 use clap::Subcommand;
+use godwit_client::Call;
 use godwit_proto::api::{
-    CloneGuest, CreateSnapshot, Guest, GuestState, Intent, Page, Rollback, Snapshot,
+    CloneGuest, Guest, GuestState, Intent, Job, Page, Rollback, Snapshot, Written,
 };
 use godwit_proto::cluster::project_name;
 use godwit_proto::codes::CodedError;
@@ -13,42 +14,23 @@ use serde_json::Value;
 
 use super::name::Name;
 use super::start::failed_to_start;
+use super::take_snapshot::TakeSnapshot;
 use super::watch::{LONGEST, wait_for};
-use crate::cli::common::confirm::{Confirm, MustConfirm};
+use crate::cli::common::confirm::MustConfirm;
 use crate::cli::common::current_project::beside;
 use crate::cli::common::find::Purpose;
 use crate::cli::common::session::{LOOK_EVERY, Session};
 use crate::cli::common::table::Table;
 use crate::cli::common::text::{age, names};
 use crate::cli::common::waiting::Wait;
-use crate::cli::operation::job::{self, quality};
+use crate::cli::operation::job;
 
 /// How long a list waits for the nodes to measure its snapshots. The others are listed without that.
 const MEASURING_TIME: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Subcommand)]
 pub(super) enum SnapshotCommand {
-    /// Take a snapshot of a running or stopped VM, or delete one
-    ///
-    /// The VM pauses for milliseconds, and its disks are copied while it runs. A snapshot is in the same pools as the VM, so
-    /// it is not a backup.
-    Snapshot {
-        #[command(flatten)]
-        guest: Name,
-        /// Snapshot name: a-z, 0-9 and dashes
-        #[arg(id = "snapshot", value_name = "NAME")]
-        name: String,
-        /// Include the memory, so that a rollback resumes the VM where it was
-        #[arg(long)]
-        memory: bool,
-        /// Delete the snapshot
-        #[arg(long, conflicts_with = "memory")]
-        delete: bool,
-        #[command(flatten)]
-        confirm: Confirm,
-        #[command(flatten)]
-        wait: Wait,
-    },
+    Snapshot(TakeSnapshot),
     /// List snapshots, oldest first
     Snapshots {
         /// List only those of this VM (name or ID)
@@ -87,42 +69,9 @@ pub(super) enum SnapshotCommand {
 }
 
 impl SnapshotCommand {
-    pub(super) fn run(&self, session: &Session) -> Result<(), CodedError> {
-        let client = &session.client;
+    pub(super) fn run(&self, session: &mut Session) -> Result<(), CodedError> {
         match self {
-            Self::Snapshot {
-                guest,
-                name,
-                delete: true,
-                confirm,
-                ..
-            } => {
-                let snapshot = find(session, guest, name)?;
-                confirm.ask(&format!("Delete snapshot {}?", snapshot.name))?;
-                let line = format!("deleted snapshot {}", snapshot.name);
-                session.submit(client.delete::<Snapshot>(&snapshot.id), &line)
-            }
-            Self::Snapshot {
-                guest,
-                name,
-                memory,
-                wait,
-                ..
-            } => {
-                let guest = guest.find(session, Purpose::Use)?;
-                let request = CreateSnapshot {
-                    name: name.clone(),
-                    memory: *memory,
-                };
-                let call = client.create_snapshot(&guest, &request);
-                job::run(session, call, *wait, |result| {
-                    format!(
-                        "created snapshot {name} of VM {guest}: {}, {}",
-                        bytes(result.stored_bytes),
-                        quality(result)
-                    )
-                })
-            }
+            Self::Snapshot(command) => command.run(session),
             Self::Snapshots { vm } => list(session, vm.as_deref()),
             Self::Rollback {
                 guest,
@@ -132,7 +81,7 @@ impl SnapshotCommand {
                 confirm,
                 wait,
             } => {
-                let found = find(session, guest, snapshot)?;
+                let found = find(session, &guest.name, snapshot)?;
                 let (vm, since) = (&found.guest.name, age(found.created));
                 confirm.ask(&format!(
                     "Discard everything that VM {vm} has written since snapshot {snapshot} was taken, {since} ago?"
@@ -141,19 +90,9 @@ impl SnapshotCommand {
                     discard_changes: true,
                     start: (*start || *no_start).then_some(*start),
                 };
-                let call = client.roll_back(&found.id, &request);
-                let began = Instant::now();
-                job::run_then(session, call, *wait, |_| {
-                    let line = format!("rolled VM {vm} back to snapshot {snapshot}");
-                    // `--timeout` includes the job, and the default does not.
-                    let spent = began.elapsed();
-                    let limit = wait.limit(LONGEST + spent).saturating_sub(spent);
-                    if let Err(mut error) = await_restart(session, &found.guest.id, limit) {
-                        error.message = format!("{line}, but {}", error.message);
-                        return Err(error);
-                    }
-                    Ok(line)
-                })
+                let call = session.client.roll_back(&found.id, &request);
+                let line = format!("rolled VM {vm} back to snapshot {snapshot}");
+                replace_disks(session, call, *wait, &found.guest.id, line)
             }
             Self::Clone {
                 guest,
@@ -166,7 +105,7 @@ impl SnapshotCommand {
                     name: name.clone(),
                     snapshot: snapshot.clone(),
                 };
-                let call = client.clone_guest(&guest, &request);
+                let call = session.client.clone_guest(&guest, &request);
                 let name = beside(&guest, name);
                 job::run(session, call, *wait, |_| {
                     format!(
@@ -176,6 +115,27 @@ impl SnapshotCommand {
             }
         }
     }
+}
+
+/// Runs a job that replaces the disks of the VM `id`, and waits for the VM's restart. `line` describes the job's success.
+pub(in crate::cli) fn replace_disks(
+    session: &Session,
+    call: Call<Written<Job>>,
+    wait: Wait,
+    id: &str,
+    line: String,
+) -> Result<(), CodedError> {
+    let began = Instant::now();
+    job::run_then(session, call, wait, |_| {
+        // `--timeout` includes the job, and the default does not.
+        let spent = began.elapsed();
+        let limit = wait.limit(LONGEST + spent).saturating_sub(spent);
+        if let Err(mut error) = await_restart(session, id, limit) {
+            error.message = format!("{line}, but {}", error.message);
+            return Err(error);
+        }
+        Ok(line)
+    })
 }
 
 /// Waits until a VM runs after its rollback, unless it is meant to be off.
@@ -205,8 +165,8 @@ fn await_restart(session: &Session, id: &str, limit: Duration) -> Result<(), Cod
 }
 
 /// A snapshot of a VM, whose name may be given with or without that of the VM.
-fn find(session: &Session, guest: &Name, name: &str) -> Result<Snapshot, CodedError> {
-    let prefix = guest.lookup(session, Purpose::End)?.name + ".";
+pub(super) fn find(session: &Session, vm: &str, name: &str) -> Result<Snapshot, CodedError> {
+    let prefix = session.lookup::<Guest>(vm, Purpose::End)?.name + ".";
     let short = name
         .strip_prefix(&prefix)
         .or_else(|| name.strip_prefix(project_name::local(&prefix)));
@@ -229,6 +189,7 @@ fn list(session: &Session, vm: Option<&str>) -> Result<(), CodedError> {
             "FREES",
             "CONSISTENCY",
             "NODES",
+            "DESCRIPTION",
         ]);
         let deadline = Instant::now() + MEASURING_TIME;
         for snapshot in &page.items {
@@ -263,6 +224,7 @@ fn list(session: &Session, vm: Option<&str>) -> Result<(), CodedError> {
                     .unwrap_or_default(),
                 snapshot.consistency.name().into(),
                 nodes,
+                snapshot.description.clone(),
             ]);
         }
         table.to_string()

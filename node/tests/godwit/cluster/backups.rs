@@ -181,10 +181,34 @@ fn backups_stay_incremental_across_restarts_and_migrations_and_outlive_their_clu
     cluster.until("the volumes of the boot tests are erased", |cluster| {
         cluster.names("volume").len() == 1
     });
-    cluster.fails(0, "backup restore g", "--name");
+    assert_eq!(cluster.names("volume"), ["v"]);
+    cluster.fails(0, "backup restore g", "--replace");
     cluster.run(0, "vm start g");
     cluster.found_after_boot(0);
     cluster.back_up();
+
+    let (before, first) = (cluster.vm(0, "g"), string(&last["backup"]));
+    cluster.fails(0, "backup restore g --replace", "--yes");
+    cluster.run(
+        0,
+        &format!("backup restore g --replace --yes --backup {first}"),
+    );
+    let after = cluster.vm(0, "g");
+    assert!(
+        after["state"] == "running" && after["epoch"] != before["epoch"],
+        "{after}"
+    );
+    assert_eq!(
+        (&after["id"], &after["disks"][0]["volume"]),
+        (&before["id"], &before["disks"][0]["volume"])
+    );
+    assert_eq!(cluster.back_up()["read_bytes"], 4 << 20);
+    cluster.run(0, "vm stop g --force");
+    cluster.run(
+        0,
+        &format!("backup restore g --replace --yes --backup {first}"),
+    );
+    assert!(cluster.content("v") == content);
 }
 
 #[test]

@@ -68,6 +68,8 @@ fn a_snapshot_follows_its_vm_and_a_rollback_returns_to_it_with_or_without_memory
     let moment = cluster.moment_of(&cluster.latest_snapshot());
     assert!(moment >= flushed);
     cluster.fails(0, "vm snapshot g disks", "already");
+    cluster.fails(0, "vm snapshot g delete disks", "--delete");
+    cluster.fails(0, "vm snapshot --all disks", "already");
     cluster.fails(
         0,
         &format!("volume delete {}", cluster.latest_snapshot()),

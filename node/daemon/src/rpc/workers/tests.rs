@@ -308,6 +308,7 @@ fn a_worker_cannot_report_on_the_next_attempt_of_its_job() {
         guest,
         name: "before".into(),
         memory: false,
+        description: String::new(),
     };
     for command in [
         BackupCommand::CreateJob(job, Box::new(task)),

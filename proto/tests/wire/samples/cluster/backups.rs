@@ -167,6 +167,7 @@ pub(super) fn records() -> Vec<Sample> {
                 memory: Some(VOLUME),
                 cpu_vendor: None,
                 boot_cpu: None,
+                description: String::new(),
                 baseline: None,
                 result,
             },

@@ -1,10 +1,10 @@
 //! Samples of the records about restores, the status of backups and the cluster time.
 
 use godwit_proto::cluster::{
-    BackupCommand, ClusterCommand, GuestBackups, NewGuest, RestoreDetails, TargetBackups, Task,
-    VolumeDamage,
+    BackupCommand, ClusterCommand, GuestBackups, InPlaceRestore, JobResult, NewGuest,
+    PlannedVolume, RestoreDetails, TargetBackups, Task, VmSnapshot, VolumeDamage,
 };
-use godwit_proto::id::{JobId, TargetId, VolumeId};
+use godwit_proto::id::{JobId, PoolId, SnapshotId, TargetId, VolumeId};
 
 use super::*;
 
@@ -21,6 +21,7 @@ pub(super) fn records() -> Vec<Sample> {
         node: NODE,
         details: Some(Box::new(RestoreDetails {
             skips_damage: false,
+            volume_names: Vec::new(),
             is_protected: true,
             damage: vec![Some(VolumeDamage {
                 bytes: 4096,
@@ -51,7 +52,54 @@ pub(super) fn records() -> Vec<Sample> {
         time: NOW,
         is_missing: true,
     });
+    let in_place = InPlaceRestore {
+        target,
+        backup: "1a2b".into(),
+        template: vm.template.clone(),
+        disks: vec![PlannedVolume {
+            pool: PoolId::from_bytes([0xb4; 16]),
+            size_bytes: 1 << 30,
+            data_bytes: 1 << 20,
+            replicas: 2,
+        }],
+        details: RestoreDetails {
+            volume_names: vec![Some("web-root".into())],
+            ..RestoreDetails::default()
+        },
+    };
+    let job = |task| BackupCommand::CreateJob(JobId::from_bytes([0xb2; 16]), Box::new(task));
     vec![
+        record(
+            "backup-command-restore-in-place",
+            job(Task::RestoreInPlace {
+                guest: GUEST,
+                restore: Box::new(in_place),
+            }),
+        ),
+        record(
+            "backup-command-snapshot-description",
+            job(Task::Snapshot {
+                guest: GUEST,
+                name: "before".into(),
+                memory: false,
+                description: "before the upgrade".into(),
+            }),
+        ),
+        record(
+            "vm-snapshot-with-description",
+            VmSnapshot {
+                id: SnapshotId::from_bytes([0xb5; 16]),
+                meta: meta("web.before"),
+                guest: GUEST,
+                template: vm.template.clone(),
+                memory: None,
+                baseline: None,
+                result: JobResult::default(),
+                cpu_vendor: None,
+                boot_cpu: None,
+                description: "before the upgrade".into(),
+            },
+        ),
         record(
             "guest-with-last-backup",
             Guest {
@@ -59,10 +107,7 @@ pub(super) fn records() -> Vec<Sample> {
                 ..vm.clone()
             },
         ),
-        record(
-            "backup-command-restore-details",
-            BackupCommand::CreateJob(JobId::from_bytes([0xb2; 16]), Box::new(restore)),
-        ),
+        record("backup-command-restore-details", job(restore)),
         record(
             "guest-with-backup-targets",
             Guest {
