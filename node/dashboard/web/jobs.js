@@ -118,7 +118,7 @@ export function jobList(most) {
 
   /** @type {(job: Job) => Node} */
   function row(job) {
-    const isCopy = job.kind === 'clone' || job.kind === 'restore';
+    const isCopy = job.kind === 'clone' || (job.kind === 'restore' && !job.guest);
     const guest = isCopy ? job.result && [...db.guests.values()].find((one) => one.name === subject(job)) : db.guests.get(job.guest?.id);
     const cancel = () => act('POST', cancelPath('jobs', job.id), null, `${title(job)} canceled`);
     return h('li', { key: job.id },

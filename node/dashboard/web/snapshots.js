@@ -1,18 +1,21 @@
 // The parts of a VM's page about its snapshots, clones, templates, backups, jobs and guest agent.
 
 import { may, mayOperate } from './access.js';
+import { get } from './api.js';
 import { h } from './dom.js';
 import { choice, entry, form, nameEntry, text } from './form.js';
 import { ago, bytes, dateTime } from './format.js';
 import { consistency, isActive, jobList, queue, startJob } from './jobs.js';
 import { nameBeside } from './projects.js';
-import { db, need, poller } from './store.js';
-import { act, ask, button, byName, fact, icon, say, table, to } from './ui.js';
+import { changed, db, need, poller } from './store.js';
+import { act, ask, button, byName, fact, failed, icon, say, table, to } from './ui.js';
+import { mayReplace, replaceButton, shortId } from './views/backup-target.js';
 
 /** @typedef {Record<string, any>} Guest The API's `Guest`. */
 /** @typedef {Record<string, any>} Snapshot The API's `Snapshot`. */
 
 const AGENT_MS = 10_000;
+const LATEST_BACKUPS = 10;
 
 /** The name without the VM's. @type {(snapshot: Snapshot) => string} */
 const shortName = (snapshot) => snapshot.name.slice(snapshot.name.indexOf('.') + 1);
@@ -46,7 +49,7 @@ async function rollBack(guest, snapshot) {
     : isRunning ? 'The VM is forced off and started again.' : 'The VM stays stopped.';
   const sure = await ask({
     title: `Roll ${guest.name} back to ${shortName(snapshot)}?`, yes: 'Discard data and roll back', danger: true,
-    text: `All data that the VM has written since ${dateTime(snapshot.created)} will be discarded. This cannot be undone. ${then}`,
+    text: `All data that the VM has written since ${dateTime(snapshot.created)} will be discarded. ${then} Its current disks are retained for a day, or less if their pool is low on space.`,
   });
   if (sure !== null) startJob(`/v1/snapshots/${snapshot.id}/rollback`, { discard_changes: true });
 }
@@ -62,7 +65,7 @@ async function remove(snapshot) {
 function row(guest, snapshot) {
   const name = shortName(snapshot), disabled = !snapshot.nodes.length;
   return h('tr', { key: snapshot.id },
-    h('th', { scope: 'row' }, name), h('td', {}, age(snapshot.created)),
+    h('th', { scope: 'row' }, name), h('td', {}, snapshot.description), h('td', {}, age(snapshot.created)),
     h('td', {}, consistency(snapshot.consistency),
       snapshot.damaged ? h('small', { class: 'bad' }, 'Damaged: a scrub found data that it could not repair') : null,
       disabled ? h('small', { class: 'bad' }, 'Unavailable: no node that is up can read it') : snapshot.degraded ? h('small', { class: 'warn' }, 'Degraded: too few replicas') : null),
@@ -107,12 +110,50 @@ export function agentReport(path) {
 }
 
 /**
+ * Returns a function that renders a VM's latest backups in all targets. They are read on request, because a large repository takes minutes.
+ * @returns {(guest: Guest) => Node | null}
+ */
+function backupList() {
+  const view = { found: null, failures: [], isReading: false };
+
+  /** @returns {Promise<void>} */
+  async function read() {
+    if (view.isReading) return;
+    view.isReading = true;
+    changed();
+    const failures = [];
+    const lists = await Promise.all(byName(db['backup-targets']).map(({ id, name }) => get(`/v1/backup-targets/${id}/backups`).then(
+      ({ items }) => items.map((backup) => ({ backup, target: name })),
+      (failure) => {
+        failures.push({ ...failure, message: `Cannot read target ${name}: ${failure.message}` });
+        return [];
+      })));
+    Object.assign(view, { found: lists.flat().sort((a, b) => Date.parse(b.backup.time) - Date.parse(a.backup.time)), failures, isReading: false });
+    changed();
+  }
+
+  return (guest) => {
+    if (!db['backup-targets'].size) return null;
+    const own = view.found?.filter(({ backup }) => backup.source.vm_id === guest.id || backup.vm === guest.name);
+    const rows = own?.slice(0, LATEST_BACKUPS).map(({ backup, target }) => h('tr', { key: `${target}/${backup.id}` },
+      h('th', { scope: 'row' }, h('time', { datetime: backup.time }, dateTime(backup.time)), h('div', {}, h('small', {}, `${shortId(backup.id)} in ${target}`))),
+      h('td', {}, consistency(backup.consistency)),
+      h('td', {}, mayReplace(guest) && h('div', { class: 'buttons' }, replaceButton(target, backup, guest)))));
+    return h('section', { key: 'latest', 'aria-labelledby': 'latest' }, h('h2', { id: 'latest' }, 'Latest backups'),
+      view.failures.map((failure) => failed(failure)),
+      rows && (rows.length ? table(['Time', 'Consistency', ''], rows) : h('p', { class: 'empty' }, 'No backups of this VM were found.')),
+      h('div', { key: 'read', class: 'buttons' }, button(own ? 'Refresh backups' : 'Show backups', read),
+        h('span', { class: 'hint', role: 'status' }, view.isReading ? 'Reading the targets…' : '')));
+  };
+}
+
+/**
  * Creates the renderers of the tab "Snapshots and backups", and of the unfinished jobs for the first tab.
  * @returns {{tab: (guest: Guest) => Node, activeJobs: (guest: Guest) => Node | null}}
  */
 export function snapshotViews() {
   const values = { memory: '' }, taking = {}, backingUp = {}, templating = {};
-  const list = jobList(8);
+  const list = jobList(8), backups = backupList();
   const jobsOf = (guest) => (need('jobs') ? [...db.jobs.values()].filter((job) => job.guest?.id === guest.id) : []);
   const jobSection = (jobs) => h('section', { key: 'jobs', 'aria-labelledby': 'jobs' }, h('h2', { id: 'jobs' }, 'Jobs'), list(jobs));
 
@@ -121,12 +162,13 @@ export function snapshotViews() {
     if (!guest.disks.length) return h('p', { class: 'empty' }, 'A VM without disks cannot have snapshots.');
     const isRunning = guest.state === 'running' || guest.state === 'paused';
     const take = async () => {
-      await queue(`/v1/guests/${guest.id}/snapshots`, { name: values.name, memory: isRunning && Boolean(values.memory) });
-      values.name = '';
+      await queue(`/v1/guests/${guest.id}/snapshots`, { name: values.name, memory: isRunning && Boolean(values.memory), description: values.description || undefined });
+      values.name = values.description = '';
       // A redraw leaves the value of a focused field alone.
-      document.querySelector('input[name=name]:focus')?.form.reset();
+      document.querySelector('input[name=name]:focus, input[name=description]:focus')?.form.reset();
     };
     return form(taking, 'Take snapshot', take, nameEntry(values),
+      db.cluster.feature_level >= 5 ? entry('Description', text(values, 'description', { maxlength: 1024, spellcheck: 'true' }), 'Optional') : null,
       isRunning ? entry('Contents', choice(values, 'memory', [['', 'Disks'], ['yes', 'Disks and memory']])) : null);
   }
 
@@ -160,7 +202,8 @@ export function snapshotViews() {
       return h('div', { key: 'snapshots', class: 'columns backups' },
         h('div', {},
           h('section', { 'aria-labelledby': 'snapshots' }, h('h2', { id: 'snapshots' }, 'Snapshots'),
-            snapshots.length ? table(['Name', 'Taken', 'Consistency', 'Size', ''], snapshots.map((one) => row(guest, one)), ['Size']) : h('p', { class: 'empty' }, 'No snapshots yet.')),
+            snapshots.length ? table(['Name', 'Description', 'Taken', 'Consistency', 'Size', ''], snapshots.map((one) => row(guest, one)), ['Size']) : h('p', { class: 'empty' }, 'No snapshots yet.')),
+          backups(guest),
           jobSection(jobsOf(guest))),
         h('div', { class: 'aside' },
           mayOperate(guest) && h('section', { 'aria-labelledby': 'take' }, h('h2', { id: 'take' }, 'New snapshot'), takeForm(guest)),

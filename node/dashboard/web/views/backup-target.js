@@ -7,7 +7,7 @@ import { text } from '../form.js';
 import { bytes, count, dateTime, list } from '../format.js';
 import { consistency, jobList, startJob } from '../jobs.js';
 import { changed, db, need } from '../store.js';
-import { act, ask, button, failed, icon, table, to } from '../ui.js';
+import { act, ask, button, failed, icon, say, table, to } from '../ui.js';
 
 /** @typedef {Record<string, any>} Backup The API's `Backup`. */
 
@@ -15,6 +15,37 @@ const PAGE = 100;
 
 /** As restic abbreviates it. @type {(id: string) => string} */
 export const shortId = (id) => id.slice(0, 8);
+
+/** Whether the user can restore a backup over `guest`. @type {(guest: Record<string, any> | undefined) => boolean} */
+export const mayReplace = (guest) => Boolean(guest) && db.cluster.feature_level >= 5 && mayOperate(guest);
+
+/** The VM that a backup was taken of, even if it was renamed, or else the one with its name. @type {(backup: Backup) => Record<string, any> | undefined} */
+const guestOf = (backup) => db.guests.get(backup.source.vm_id) ?? [...db.guests.values()].find((guest) => guest.name === backup.vm);
+
+/**
+ * A button that restores `backup` over `guest`, after a confirmation.
+ * @param {string} target The name of the target.
+ * @param {Backup} backup
+ * @param {Record<string, any>} guest
+ * @returns {Node}
+ */
+export function replaceButton(target, backup, guest) {
+  const id = shortId(backup.id);
+  const replace = async () => {
+    if (guest.delete_protection) return say('', { message: `${guest.name} is protected against deletion, so its disks cannot be replaced`, fix: 'turn that off in its settings, or restore the backup as a new VM' });
+    const sure = await ask({
+      title: `Restore ${guest.name} from backup ${id}?`, yes: 'Discard data and restore', danger: true,
+      text: [
+        backup.source.vm_id !== guest.id && 'This backup was taken of a VM with another ID.',
+        `${guest.name} gets the disks and the hardware that the backup has from ${dateTime(backup.time)}, and keeps its name, addresses, policies and volume names.`,
+        guest.intent === 'running' ? 'It keeps running while the backup is read. Then its power is cut, and it starts again.' : 'It stays stopped.',
+        'Its current disks are retained for a day, or less if their pool is low on space. A disk that the backup lacks is only detached.',
+      ].filter(Boolean).join(' '),
+    });
+    if (sure !== null) await startJob(`/v1/backup-targets/${encodeURIComponent(target)}/restore`, { backup: backup.id, name: guest.name, replace: true });
+  };
+  return button('Restore in place', replace, { 'aria-label': `Restore in place: ${guest.name} from backup ${id}` });
+}
 
 /**
  * @param {string[]} params The name of the target.
@@ -64,6 +95,12 @@ export default function backupTarget([name], query) {
     return tests.length ? h('section', { key: 'tests', 'aria-labelledby': 'tests' }, h('h2', { id: 'tests' }, 'Boot tests of these VMs'), jobs(tests)) : null;
   }
 
+  /** @type {(backup: Backup) => Node | null} */
+  function replaceIfPossible(backup) {
+    const guest = guestOf(backup);
+    return mayReplace(guest) ? replaceButton(name, backup, guest) : null;
+  }
+
   /** @type {(backup: Backup) => Node} */
   const row = (backup) => h('tr', { key: backup.id },
     h('th', { scope: 'row' }, backup.vm),
@@ -73,6 +110,7 @@ export default function backupTarget([name], query) {
     h('td', {}, h('span', { class: 'mono', title: backup.id }, shortId(backup.id))),
     h('td', {}, h('div', { class: 'buttons' },
       mayOperate({ name: backup.vm }) && h('a', { class: 'button', href: `${to.target({ name })}/restore/${encodeURIComponent(backup.id)}?${new URLSearchParams({ vm: backup.vm, time: backup.time })}`, 'aria-label': `Restore backup ${shortId(backup.id)} of ${backup.vm}` }, 'Restore'),
+      replaceIfPossible(backup),
       mayOperate({ name: backup.vm }) && button('Boot test', () => boot(backup), { 'aria-label': `Boot test of backup ${shortId(backup.id)} of ${backup.vm}` }),
       may('admin', projectOf(backup.vm)) && button('Delete', () => remove(backup), { 'aria-label': `Delete backup ${shortId(backup.id)} of ${backup.vm}` }))));
 

@@ -42,7 +42,7 @@ export default function restore([target, backup], query) {
         h('header', { class: 'title' }, h('div', {}, h('h1', { tabindex: -1 }, 'Restore a backup'),
           h('p', {}, `Creates a stopped VM from backup ${shortId(backup)}`, vm && ` of ${vm}`, Date.parse(time) ? `, taken on ${dateTime(time)}` : null, '. Existing VMs are not changed.'))),
         form(view, 'Restore VM', submit,
-          projectNameEntry(values, isTaken(values.name) ? 'A VM with this name exists' : 'With another name than the original, the VM gets new MAC addresses'),
+          projectNameEntry(values, isTaken(values.name) ? 'A VM with this name exists. To replace its disks, choose "Restore in place" in the list of backups' : 'With another name than the original, the VM gets new MAC addresses'),
           entry('Pool', choice(values, 'pool', options(db.pools, 'As in the backup'))),
           entry('Mode', choice(values, 'isolated', [['', 'Complete'], ['yes', 'Isolated: no network, labels or failover']]), 'Use an isolated VM to test a backup'),
           values.isolated ? null : entry('Network', choice(values, 'network', options(db.networks, 'As in the backup')))));
