@@ -308,7 +308,8 @@ async function manyAtOnce(context, address) {
   const away = (await read()).filter(({ node }) => node.name !== 'bravo').length;
   await act('Migrate', away === 3 ? '3 migrated.' : `${away} migrated, ${3 - away} already on that node.`, () => select(page, 'target', { label: 'bravo' })).then(close);
   check('all are on the target', (await read()).every(({ node }) => node.name === 'bravo'));
-  await act('Stop', '3 stopped.').then(close);
+  check('the result says that the power was cut', (await act('Stop', '3 stopped.')).includes('Forced off after 1 s'));
+  await close();
   await ask('PUT', '/v1/guests/lot-2/delete-protection', { enabled: true });
   const text = await act('Delete', '2 deleted, 1 failed.');
   check('a failure has its cause, and spares the others', text.includes('protected against deletion') && (await read()).map(({ name }) => name).join() === 'lot-2');
@@ -350,6 +351,25 @@ async function vmList(context, address) {
   }
   await page.getByLabel('Select all VMs that match').check();
   await inspect(page, 'vm-list');
+
+  let [inFlight, most] = [0, 0];
+  await page.route('**/v1/guests/00000000-*', async (route) => {
+    most = Math.max(most, inFlight += 1);
+    await page.waitForTimeout(100);
+    inFlight -= 1;
+    await route.fulfill({ status: 404, json: { message: 'the VM does not exist', causes: [] } });
+  });
+  await confirm(page, 'Delete', 'Delete 6 VMs');
+  await shows(page, 'dialog .summary', '6 already deleted');
+  check('at most four requests are in flight', most > 1 && most <= 4, String(most));
+
+  const commands = ['vm start vm-1', 'vm stop vm-1 --force', 'vm set NAME --allow-open', 'vm show', 'node restore alpha', 'node remove alpha --force', 'pool list', 'constructor'];
+  const offers = await page.evaluate(async (all) => {
+    const { advice } = await import('/advice.js');
+    return all.map((command) => advice(`run \`godwit ${command}\``, [{ kind: 'guest', id: 'vm-2' }])[1]).map((node) => (node.localName === 'code' ? 'kept' : node.textContent));
+  }, commands);
+  check('a command is kept only if the dashboard has no such action',
+    offers.join() === 'Start vm-1,Force stop vm-1,kept,the page of vm-2,Migrate VMs back to alpha,kept,the Pools page,kept', offers.join());
   await page.close();
 }
 

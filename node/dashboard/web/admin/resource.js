@@ -83,7 +83,7 @@ function listPanel({ collection, title, noun, about, columns, mayChange, isListe
   const row = (item) => {
     const applies = (action) => Boolean(action) && mayChange(item) && (action.when?.(item) ?? true);
     return h('tr', { key: item.id }, h('th', { scope: 'row' }, item.name),
-      Object.entries(columns).map(([name, cell]) => h('td', { 'data-t': `${name}: ` }, cell(item))),
+      Object.values(columns).map((cell) => h('td', {}, cell(item))),
       h('td', {}, h('div', { class: 'buttons' },
         applies(edit) && pageButton(`${home}/${item.id}`, 'Edit', { class: 'button', 'aria-label': `Edit ${noun} ${item.name}` }),
         actions.filter(applies).map((action) => button(action.verb, () => run(action, item), { 'aria-label': `${action.verb} ${noun} ${item.name}` })))));

@@ -135,7 +135,7 @@ export const ACTIONS = {
     verb: 'Reboot', title: (what) => `Reboot ${what}`, done: 'rebooted', isDangerous: true,
     effect: (vms) => `${shutdown(vms)} Then it starts again${vms.some((vm) => vm.pending) ? ', with its pending change applied' : ''}.`
       + `${vms.length > 1 ? ' All VMs reboot at about the same time.' : ''}${exceptions(vms, isStopped, 'is stopped, and cannot reboot', 'are stopped, and cannot reboot')}`,
-    run: async (vm) => forcedOff(await reached(vm, await post(vm, 'reboot'), isRunning, graceSeconds(vm) * 1000)),
+    run: async (vm) => void await reached(vm, await post(vm, 'reboot'), isRunning, graceSeconds(vm) * 1000),
   },
   resume: {
     verb: 'Resume', title: (what) => `Resume ${what}`, done: 'resumed', already: 'already running',

@@ -14,8 +14,11 @@ import { runAll } from './run.js';
 /** For each cause, the result has the details of so many VMs, and the names of the others. */
 const MAX_DETAILED = 20;
 
-/** @type {(items: Item[]) => string} */
-const names = (items) => items.map(({ vm }) => vm.name).join(', ');
+/** Beyond this, a line may break inside a name, because an element for each would make the dialog slow. */
+const MAX_UNBROKEN = 200;
+
+/** @type {(items: Item[]) => unknown} */
+const names = (items) => (items.length > MAX_UNBROKEN ? items.map(({ vm }) => vm.name).join(', ') : items.map(({ vm }, n) => [n ? ', ' : '', h('span', { class: 'name' }, vm.name)]));
 
 /** @type {(items: Item[]) => unknown} */
 function failures(items) {

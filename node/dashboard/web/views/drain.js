@@ -47,7 +47,7 @@ function remaining(steps, moves, limit) {
 }
 
 export default function drain([name]) {
-  const view = { plan: null, failure: null, kept: null, receipts: new Map(), at: 0 };
+  const view = { plan: null, failure: null, kept: null, receipts: new Map(), at: 0, movesReplicas: false };
   const node = () => [...db.nodes.values()].find((one) => one.name === name || one.id === name);
   const path = `/v1/nodes/${encodeURIComponent(name)}`;
   const preparation = drainPreparation(path);
@@ -58,7 +58,7 @@ export default function drain([name]) {
     asking = true;
     view.at = db.stamp();
     try {
-      view.plan = await api.get(`${path}/drain`);
+      view.plan = await api.get(`${path}/drain${view.movesReplicas ? '?move_replicas=true' : ''}`);
       view.failure = null;
     } catch (failure) {
       view.failure = failure;
@@ -72,9 +72,17 @@ export default function drain([name]) {
 
   const apply = async () => {
     view.kept = view.plan;
-    const begun = await act('POST', `${path}/drain`, { plan: view.plan.id, stopped_vms: db.cluster.feature_level >= 3 || undefined, terms: { retain_ms: RETAIN_MS } });
+    const begun = await act('POST', `${path}/drain`, { plan: view.plan.id, move_replicas: view.movesReplicas || undefined, stopped_vms: db.cluster.feature_level >= 3 || undefined, terms: { retain_ms: RETAIN_MS } });
     if (!begun) view.kept = null;
   };
+
+  function replicaOption() {
+    const onchange = ({ target }) => {
+      Object.assign(view, { movesReplicas: target.checked, at: 0 });
+      changed();
+    };
+    return h('p', { key: 'replicas' }, h('label', {}, h('input', { type: 'checkbox', checked: view.movesReplicas, onchange }), ' Also move its replicas to other nodes (', h('code', {}, '--move-replicas'), ')'));
+  }
 
   async function receipt(move) {
     if (view.receipts.has(move.id)) return;
@@ -195,7 +203,8 @@ export default function drain([name]) {
         isDrained ? null : survival(plan, one),
         held(blockers),
         operation ? null : preparation.section(one),
-        (running ? (operation.volume_blockers ?? []).map((one) => one.failure.message) : plan.warnings ?? []).map((text) => h('p', { class: 'warn' }, advice(text, [{ kind: 'node', id: one.id }]))),
+        (running ? (operation.volume_blockers ?? []).map((one) => one.failure.message) : plan.warnings ?? []).map((text) => h('p', { class: 'note warn' }, icon('warn'), h('span', {}, advice(sentence(text), [{ kind: 'node', id: one.id }])))),
+        !operation && here && may('operator') && (plan.warnings?.length || view.movesReplicas) ? replicaOption() : null,
         h('div', { class: 'columns even' }, steps(plan, one, moves), plan.steps.length && !isDrained ? afterwards(one, plan) : null));
     },
   };

@@ -25,7 +25,7 @@ const VERDICTS = { chosen: ['ok', 'Best fit'], fits: ['', 'Eligible'], rejected:
 
 /** @type {(guest: {id: string}) => import('../advice.js').Subject[]} */
 const about = ({ id }) => [{ kind: 'guest', id }];
-const note = (text, guest) => h('p', { class: 'note warn' }, icon('warn'), h('span', {}, advice(text, about(guest))));
+const note = (text, guest) => h('p', { key: 'note', class: 'note warn' }, icon('warn'), h('span', {}, advice(text, about(guest))));
 
 /** How it came to be where it is, from the last thing that put it there. */
 function whyHere(guest) {
@@ -36,7 +36,8 @@ function whyHere(guest) {
     return ['Migrated from ', move.source.name, ' ', ago(since(move.ended)), ' (', why(move), '). ', h('a', { href: to.move(move) }, 'Migration report')];
   }
   if (put?.event === 'failed-over') return [`Failed over to this node ${ago(since(put.at))} because its previous node was lost.`];
-  if (put) return [`Started on this node ${ago(since(put.at))} by ${put.actor}.`];
+  // After a reboot, the actor may go on to say that the VM was forced off.
+  if (put) return [`Started on this node ${ago(since(put.at))} by ${put.actor.split(',')[0]}.`];
   return ['Placed on this node before the oldest available event.'];
 }
 

@@ -35,7 +35,7 @@ export function nicAddresses(vm, { address, mac }) {
 /** @type {(vm: Guest) => string[]} */
 export const addresses = (vm) => (vm.networks.length === 1 ? nicAddresses(vm, vm.networks[0]) : vm.networks.flatMap((/** @type {Guest} */ nic) => nicAddresses(vm, nic)));
 
-const PROTECTION = { protected: ['ok', 'Protected'], unprotected: ['warn', 'Unprotected'], unknown: ['warn', 'Unknown'], idle: ['off', 'HA, not running'], off: ['', 'No HA'] };
+const PROTECTION = { protected: ['ok', 'Protected'], unprotected: ['warn', 'Unprotected'], unknown: ['warn', 'Unknown'], idle: ['off', 'HA, idle'], off: ['', 'No HA'] };
 
 /** @type {(vm: Guest) => keyof typeof PROTECTION} */
 export function protectionOf({ failover, protection }) {

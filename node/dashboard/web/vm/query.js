@@ -44,7 +44,8 @@ function condition(word) {
     return (vm) => compare(number(vm) ?? NaN, limit);
   }
   if (word.includes('=')) return (vm) => prepare(vm).labels.some((label) => label.startsWith(word));
-  return (vm) => prepare(vm).text.includes(word) || protectionOf(vm) === word || addresses(vm).some((address) => address.includes(word));
+  const isProtection = word.endsWith('protected');
+  return (vm) => prepare(vm).text.includes(word) || (isProtection && protectionOf(vm) === word) || addresses(vm).some((address) => address.includes(word));
 }
 
 /** A VM must match all words. An invalid one matches nothing, so that no action can hit VMs that were not meant. @type {(typed: string) => {matches: (vm: Guest) => boolean, invalid?: string}} */
