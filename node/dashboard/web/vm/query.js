@@ -57,9 +57,13 @@ export function parseFilter(typed) {
 /** VMs without a value come last in both directions. @type {(vms: Guest[], column: Column, isDescending: boolean) => Guest[]} */
 export function sorted(vms, { id, number, words }, isDescending) {
   const sign = isDescending ? -1 : 1;
+  /** Many VMs share a node or a label. @type {Map<string, string>} */
+  const keys = new Map();
+  /** @type {(word: string) => string | undefined} */
+  const keyOf = (word) => keys.get(word) ?? keys.set(word, naturalKey(word)).get(word);
   const rows = vms.map((vm) => {
     const name = prepare(vm).key, word = number || id === 'name' ? undefined : words?.(vm)[0];
-    return { vm, name, value: number ? number(vm) : id === 'name' ? name : word && naturalKey(word) };
+    return { vm, name, value: number ? number(vm) : id === 'name' ? name : word && keyOf(word) };
   });
   rows.sort((a, b) => {
     if (a.value === b.value) return a.name < b.name ? -1 : 1;

@@ -1,8 +1,8 @@
 // @ts-check
 // The body of the VM list. Only the rows near the window exist. Each belongs to a position in the list, and a new order or filter
-// replaces only the cells that differ, because creating and laying out elements costs far more than sorting.
+// changes only the text that differs, because creating and laying out elements costs far more than sorting.
 
-import { h } from '../dom.js';
+import { h, morphChildren } from '../dom.js';
 import { db } from '../store.js';
 
 /** @typedef {import('./columns.js').Guest} Guest */
@@ -11,7 +11,7 @@ import { db } from '../store.js';
 /** @typedef {{element: HTMLElement, box: HTMLInputElement, cells: HTMLElement[], inputs: unknown[]}} Row */
 
 /** The rows above and below the window. */
-const MARGIN_ROWS = 5;
+const MARGIN_ROWS = 3;
 /** Ages are shown in steps of this size. */
 const AGE_STEP_MS = 5000;
 
@@ -20,19 +20,11 @@ export const classOf = (column) => `c-${column.id}${column.number ? ' n' : ''}`;
 
 const spacer = () => h('tr', { class: 'space', 'aria-hidden': 'true' }, h('td', {}));
 
-/** @type {(one: Node, other: Node) => boolean} */
-function haveEqualChildren(one, other) {
-  let [a, b] = [one.firstChild, other.firstChild];
-  while (a?.isEqualNode(b)) [a, b] = [a.nextSibling, b?.nextSibling ?? null];
-  return !a && !b;
-}
-
 /** @type {(cell: HTMLElement, content: unknown) => void} */
 function setContent(cell, content) {
-  const wanted = h('div', {}, content), [now, next] = [cell.firstChild, wanted.firstChild];
-  if (now?.nodeType === Node.TEXT_NODE && next?.nodeType === Node.TEXT_NODE && !now.nextSibling && !next.nextSibling) {
-    if (now.nodeValue !== next.nodeValue) now.nodeValue = next.nodeValue;
-  } else if (!haveEqualChildren(cell, wanted)) cell.replaceChildren(...wanted.childNodes);
+  const text = cell.firstChild;
+  if (typeof content !== 'string' || text?.nodeType !== Node.TEXT_NODE || text.nextSibling) morphChildren(cell, h('div', {}, content));
+  else if (text.nodeValue !== content) text.nodeValue = content;
 }
 
 export class Rows {
