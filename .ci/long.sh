@@ -20,7 +20,7 @@ exclusive_steps=("${extended_steps[@]}" checkpoint_pause large_drain migration_f
 concurrent_steps=(
     rolling_upgrade in_place_upgrade ownership_model handover_model cluster_model standby_model
     debian_kernel debian_uefi debian_bios debian_guest debian_hot_plug debian_import debian_database debian_installer
-    debian_first_hour debian_standby sealed_secret emulated_host hyperv_host intel_hosts migration_modes
+    debian_agent debian_first_hour debian_standby sealed_secret emulated_host hyperv_host intel_hosts migration_modes
     chaos_standby_faults unheld_output rbd_outages chaos_backups chaos_all_operations backup_schedule
     dashboard_faults dashboard_chaos
 )
@@ -151,6 +151,11 @@ run_debian_test() {
 }
 
 debian_kernel() { run_debian_test --test=godwit a_cloud_image_lives_through_everything; }
+
+debian_agent() {
+    apt_install grub-rescue-pc seabios
+    run_debian_test --test=godwit an_administrator_gets_into_debian
+}
 
 debian_uefi() {
     apt_install ovmf

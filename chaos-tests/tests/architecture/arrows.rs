@@ -51,7 +51,7 @@ const ARROWS: &[(&str, Option<&str>)] = &[
     ),
     (
         "node/api",
-        Some("proto migration control-plane system network peers backup"),
+        Some("proto migration control-plane system network peers backup image"),
     ),
     ("node/daemon", None),
     ("node/dashboard", Some("proto system image client api tls")),

@@ -10,7 +10,7 @@ use crate::{Violations, assert_none, tree};
 
 /// Where `unsafe` may be: system calls, guest memory, the kernel's names, and a guest that is on
 /// its own on a machine.
-const UNSAFE: [&str; 20] = [
+const UNSAFE: [&str; 21] = [
     "chaos-tests/src/bin/misbehaving.rs",
     "node/lab/src/kernel.rs",
     "node/rbd/src/helper/ffi.rs",
@@ -20,6 +20,7 @@ const UNSAFE: [&str; 20] = [
     "node/system/src/kernel_clock.rs",
     "node/system/src/loop_device.rs",
     "node/system/src/memory_policy.rs",
+    "node/system/src/packet_socket.rs",
     "node/system/src/process_ids.rs",
     "node/system/src/write_out.rs",
     "vmm/src/jail/helper.rs",

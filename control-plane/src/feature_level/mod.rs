@@ -114,6 +114,7 @@ pub fn requirement(state: &State, command: &Command) -> Option<Requirement> {
             (FeatureLevel::OPERATIONS, "releasing a fenced VM")
         }
         Command::Roll(_) => godwit_proto::cluster::Roll::REQUIRES.unwrap_or(NOTHING),
+        Command::Notify(NotifyCommand::Change(..)) => (FeatureLevel::HEALTH, "changing a receiver"),
         Command::Notify(NotifyCommand::Report(_, findings))
             if findings.iter().any(HostFinding::needs_level_5) =>
         {
@@ -175,6 +176,11 @@ pub fn requirement(state: &State, command: &Command) -> Option<Requirement> {
             if matches!(**control, GuestControl::Describe(_)) =>
         {
             (FeatureLevel::HEALTH, "this setting")
+        }
+        Command::Guest(GuestCommand::Control { control, .. })
+            if matches!(**control, GuestControl::Rescue(_)) =>
+        {
+            (FeatureLevel::HEALTH, "a rescue boot")
         }
         Command::Guest(GuestCommand::Tune { .. }) => (
             FeatureLevel::COMMITTED,

@@ -6,7 +6,7 @@ use godwit_proto::api::{PoolRoom, ProblemKind as Kind, Time};
 use godwit_proto::cluster::{
     Credential, HostFinding, Identity, Node, ObjectRef, PoolKind, Receiver,
 };
-use godwit_proto::id::Timestamp;
+use godwit_proto::id::{PoolId, Timestamp};
 
 use super::Problem;
 use crate::state::{State, millis_between};
@@ -14,6 +14,7 @@ use crate::state::{State, millis_between};
 /// A pool is filling below the first share of free space, until it has the second.
 const LOW_PERCENT: u128 = 10;
 const RECOVERED_PERCENT: u128 = 12;
+const MIN_ESTIMATE_CHANGE_MS: u64 = 60_000;
 const EXPIRY_NOTICE_MS: u64 = 7 * 86_400_000;
 
 /// What a node measures.
@@ -21,6 +22,8 @@ const EXPIRY_NOTICE_MS: u64 = 7 * 86_400_000;
 pub struct HostFacts {
     /// The space in its pools.
     pub pools: Vec<PoolRoom>,
+    /// When its pools will be full, for those that have grown in the last hour.
+    pub full_at: BTreeMap<PoolId, Timestamp>,
     /// When the certificate of its dashboard expires.
     pub dashboard_expiry: Option<Timestamp>,
     /// When the last of the configured certificates expires that verify its OpenID Connect provider.
@@ -48,6 +51,14 @@ pub fn findings(node: &Node, facts: &HostFacts, now: Timestamp) -> Vec<HostFindi
             u128::from(room.free_bytes) * 100 < u128::from(room.total_bytes) * percent
         }) {
             found.insert(finding);
+            let estimate = facts.full_at.get(pool).map(|new| {
+                // Each change is a log entry, so one of less than a quarter of the remaining time is not reported.
+                let tolerance = (millis_between(now, *new) / 4).max(MIN_ESTIMATE_CHANGE_MS);
+                let is_close =
+                    |old: &Timestamp| old.as_millis().abs_diff(new.as_millis()) < tolerance;
+                full_at(node, *pool).filter(is_close).unwrap_or(*new)
+            });
+            found.extend(estimate.map(|at| HostFinding::PoolFullAt(*pool, at)));
         }
     }
     let dashboard = facts
@@ -77,6 +88,13 @@ pub fn findings(node: &Node, facts: &HostFacts, now: Timestamp) -> Vec<HostFindi
     found.into_iter().take(HostFinding::MAX).collect()
 }
 
+fn full_at(node: &Node, pool: PoolId) -> Option<Timestamp> {
+    node.findings.iter().find_map(|finding| match finding {
+        HostFinding::PoolFullAt(of, at) if *of == pool => Some(*at),
+        _ => None,
+    })
+}
+
 pub(super) fn add_pools(state: &State, found: &mut Vec<Problem>) {
     for node in state.nodes() {
         let filling = node
@@ -84,7 +102,11 @@ pub(super) fn add_pools(state: &State, found: &mut Vec<Problem>) {
             .iter()
             .filter(|id| node.findings.contains(&HostFinding::PoolFilling(**id)));
         for pool in filling.filter_map(|id| state.pool(*id)) {
-            let problem = Problem::of(Kind::PoolFilling, pool);
+            let mut problem = Problem::of(Kind::PoolFilling, pool);
+            if let Some(at) = full_at(node, pool.id).filter(|_| state.holds_lease(node.id)) {
+                let time = Time(at).readable();
+                problem.detail = format!("at its recent rate, it will be full at about {time}");
+            }
             match pool.kind {
                 PoolKind::Local => found.push(problem.on("node", &node.meta.name)),
                 _ if state.holds_lease(node.id) => found.push(problem),

@@ -281,7 +281,7 @@ impl State {
         }
     }
 
-    fn update_guest(
+    pub(super) fn update_guest(
         &mut self,
         context: &Context<'_>,
         id: GuestId,
@@ -429,6 +429,7 @@ impl State {
         (guest.controls.is_paused, guest.controls.is_rebooting) = (false, false);
         if guest.ownership.owner == Owner::Nobody && self.migration_of(&guest).is_none() {
             self.apply_pending_change(context, &mut guest);
+            self.end_rescue(context, &mut guest);
         }
         guest.meta.generation = guest.meta.generation.next();
         self.put_guest(context, guest);

@@ -76,6 +76,8 @@ impl State {
                 None
             }
             GuestControl::Standby(command) => return self.change_standby(context, guest, command),
+            GuestControl::Rescue(Some(boot)) => return self.begin_rescue(context, id, boot),
+            GuestControl::Rescue(None) => return self.cancel_rescue(context, id),
             GuestControl::Park(node) => return self.park(context, guest, *node),
             GuestControl::UseVolume(node, epoch, volume) => {
                 self.use_volume(&guest, (*node, *epoch), *volume)?;
@@ -138,6 +140,7 @@ impl State {
             format!("VM {name} shut down to reboot"),
         );
         let mut restarted = as_restarted(guest);
+        self.end_rescue(context, &mut restarted);
         let fits = self.change_fits_on(&restarted, node);
         if self.want_ready(node).is_ok()
             && !self.has_detached_volume(guest)

@@ -66,6 +66,7 @@ mod replica_commands;
 mod replica_queries;
 mod replica_removal;
 mod replication;
+mod rescue;
 mod resize;
 mod resource;
 mod restore_list;

@@ -32,6 +32,23 @@ impl State {
                 };
                 self.create_object(context, receiver)
             }
+            NotifyCommand::Change(id, change) => {
+                let ((replaced, endpoint), old) = (&**change, self.table::<Receiver>().want(*id)?);
+                if old.endpoint.key_digest != *replaced {
+                    return Err(Refusal::invalid("receiver", "has changed meanwhile"));
+                }
+                if endpoint.ciphertext.len() > MAX_BODY_BYTES {
+                    return Err(Refusal::invalid("receiver", "is too large"));
+                }
+                let message = format!("changed receiver {}", old.meta.name);
+                let receiver = Receiver {
+                    endpoint: endpoint.clone(),
+                    error: None,
+                    ..old.clone()
+                };
+                let object = self.put_receiver(context, receiver);
+                Ok(self.updated(context, object, message))
+            }
             NotifyCommand::Delete(id) => self.delete_object::<Receiver>(context, *id),
             NotifyCommand::Delivered {
                 receiver,

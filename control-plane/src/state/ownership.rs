@@ -126,6 +126,10 @@ impl State {
     pub(super) fn release(&mut self, context: &Context<'_>, guest: &Guest, state: ObservedState) {
         let mut guest = as_restarted(guest);
         self.settle_pending_change(context, &mut guest);
+        // After a crash or a failover it boots the rescue system again, because its disks may be half repaired.
+        if guest.intent == RunIntent::Stopped {
+            self.end_rescue(context, &mut guest);
+        }
         guest.observed.state = state;
         guest.observed.at = context.now;
         self.put_guest(context, guest);

@@ -64,6 +64,9 @@ impl State {
                 self.begin_growth(context, *id, *size_bytes)
             }
             ResourceCommand::CancelGrowth { id, began } => self.cancel_growth(context, *id, *began),
+            ResourceCommand::ChangeNetwork(id, settings) => {
+                self.change_network(context, *id, &settings.0, settings.1)
+            }
             ResourceCommand::CreateBackupVolume(new) => self.create_backup_volume(context, new),
             ResourceCommand::EndGrowth(report) => self.end_growth(context, report),
             ResourceCommand::CreateVolume {
@@ -310,6 +313,40 @@ impl State {
         }
     }
 
+    /// A running VM would keep its old connection until it migrates, and then lose it.
+    fn change_network(
+        &mut self,
+        context: &Context<'_>,
+        id: NetworkId,
+        bridge: &str,
+        vlan: Option<u16>,
+    ) -> Result<ObjectRef, Refusal> {
+        let (mut network, object) = (self.networks.want(id)?.clone(), ObjectRef::Network(id));
+        if [bridge, &network.bridge].contains(&Network::NAT_BRIDGE) {
+            let problem = "cannot change from or to that of the NAT networks";
+            return Err(Refusal::invalid("bridge", problem));
+        }
+        check_network(bridge, None, vlan)?;
+        let running = self.guests().find(|guest| {
+            guest.ownership.hosts().next().is_some()
+                && guest.template.networks.iter().any(|nic| nic.network == id)
+        });
+        if let Some(guest) = running.filter(|_| (&*network.bridge, network.vlan) != (bridge, vlan))
+        {
+            let fix = "stop the VMs on the network first, or give them NICs on a new one";
+            return Err(Refusal::guest_state(
+                guest,
+                "is running on this network",
+                fix,
+            ));
+        }
+        (network.bridge, network.vlan) = (bridge.into(), vlan);
+        network.meta.revision = context.revision;
+        let message = format!("changed network {}", network.meta.name);
+        self.put_object(context, network);
+        Ok(self.updated(context, object, message))
+    }
+
     fn create_network(
         &mut self,
         context: &Context<'_>,
@@ -320,16 +357,7 @@ impl State {
         vlan: Option<u16>,
     ) -> Result<ObjectRef, Refusal> {
         check::name("network name", name)?;
-        // IFNAMSIZ (linux/if.h) is 16, including the terminating zero.
-        check::filled("bridge", bridge)?;
-        check::longest("bridge", bridge, 15)?;
-        check::longest("subnet", subnet.unwrap_or_default(), 18)?;
-        if vlan.is_some_and(|vlan| !Network::VLANS.contains(&vlan)) {
-            return Err(Refusal::invalid("vlan", "must be from 1 to 4094"));
-        }
-        if vlan.is_some() && bridge == Network::NAT_BRIDGE {
-            return Err(Refusal::invalid("vlan", "is only for bridged networks"));
-        }
+        check_network(bridge, subnet, vlan)?;
         let differs =
             |other: &&Network| other.bridge == bridge && other.subnet.as_deref() != subnet;
         if let Some(other) = self.networks().find(differs) {
@@ -429,4 +457,18 @@ pub(super) fn new_meta(context: &Context<'_>, name: &str) -> Meta {
         created: context.now,
         ..Meta::default()
     }
+}
+
+fn check_network(bridge: &str, subnet: Option<&str>, vlan: Option<u16>) -> Result<(), Refusal> {
+    // IFNAMSIZ (linux/if.h) is 16, including the terminating zero.
+    check::filled("bridge", bridge)?;
+    check::longest("bridge", bridge, 15)?;
+    check::longest("subnet", subnet.unwrap_or_default(), 18)?;
+    if vlan.is_some_and(|vlan| !Network::VLANS.contains(&vlan)) {
+        return Err(Refusal::invalid("vlan", "must be from 1 to 4094"));
+    }
+    if vlan.is_some() && bridge == Network::NAT_BRIDGE {
+        return Err(Refusal::invalid("vlan", "is only for bridged networks"));
+    }
+    Ok(())
 }

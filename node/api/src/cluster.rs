@@ -12,7 +12,8 @@ use godwit_proto::codes::CodedError;
 use godwit_proto::id::{
     Epoch, GuestId, IdentityId, MigrationId, NodeId, PoolId, RequestId, Revision,
 };
-use godwit_proto::process::ConsoleKind;
+use godwit_proto::peer::{HistoryPoint, HistoryQuery, SeriesId};
+use godwit_proto::process::{AgentReply, ConsoleKind};
 use prometheus_client::registry::Registry;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
@@ -135,6 +136,19 @@ pub trait Cluster: Images + super::Backups + super::Notifications {
     /// The last hour of a node's load, or that of a VM while it ran there; `None` if the node does not respond at once.
     fn history(&self, node: NodeId, guest: Option<GuestId>) -> BoxFuture<'_, Option<History>>;
 
+    /// Reads the stored history from the nodes that respond.
+    fn stored_history(&self, query: HistoryQuery) -> BoxFuture<'_, StoredHistory>;
+
+    /// Sends a command in JSON to a VM's guest agent, at most once.
+    fn agent_command(
+        &self,
+        guest: GuestId,
+        command: String,
+    ) -> BoxFuture<'_, Result<AgentReply, CodedError>>;
+
+    /// The end of the serial log of a VM's last process that has exited, if a node that responds has it.
+    fn ended_serial_log(&self, guest: GuestId) -> BoxFuture<'_, Option<SerialLog>>;
+
     /// Makes a node restart its daemon with the installed binary. Returns once the node has checked the binary.
     fn restart(&self, node: NodeId) -> BoxFuture<'_, Result<(), CodedError>>;
 
@@ -198,6 +212,15 @@ pub trait Cluster: Images + super::Backups + super::Notifications {
 
     /// Adds the daemon's own metrics to those of the API; called once.
     fn register_metrics(&self, registry: &mut Registry);
+}
+
+/// The result of a [`HistoryQuery`].
+#[derive(Clone, Debug, Default)]
+pub struct StoredHistory {
+    /// The points of each series that has any, oldest first.
+    pub series: std::collections::BTreeMap<SeriesId, Vec<HistoryPoint>>,
+    /// Whether so many nodes did not respond that points may be missing.
+    pub is_incomplete: bool,
 }
 
 /// The state of a node in its cluster.

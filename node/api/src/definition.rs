@@ -78,6 +78,7 @@ pub fn definition(state: &State, guest: &Guest, template: &GuestTemplate) -> VmD
                 last_rollback: _,
                 standby: _,
                 disk_errors_at: _,
+                rescue,
                 is_protected,
                 change,
                 is_paused: _,
@@ -93,6 +94,8 @@ pub fn definition(state: &State, guest: &Guest, template: &GuestTemplate) -> VmD
         baseline: _,
         boot_cpu: _,
     } = guest;
+    // A backup never has a rescue system.
+    let template = rescue.as_ref().map_or(template, |rescue| &rescue.original);
     VmDefinition {
         guest: request(state, guest, template),
         disks: template

@@ -297,7 +297,7 @@ pub(super) fn check_new_memory(template: &GuestTemplate, bytes: u64) -> Result<(
         .map_or(Ok(()), |_| check_firmware_memory(bytes))
 }
 
-fn check_firmware_memory(bytes: u64) -> Result<(), CodedError> {
+pub(super) fn check_firmware_memory(bytes: u64) -> Result<(), CodedError> {
     if firmware_memory(bytes) == bytes {
         return Ok(());
     }

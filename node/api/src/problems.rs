@@ -20,6 +20,12 @@ pub trait Notifications: Send + Sync + 'static {
     /// A setting is invalid, or the key cannot be stored.
     fn seal_receiver(&self, request: &CreateReceiver) -> Result<SealedEndpoint, CodedError>;
 
+    /// Decrypts the settings of a receiver, which include its secrets.
+    fn unseal_receiver(
+        &self,
+        receiver: Receiver,
+    ) -> BoxFuture<'_, Result<CreateReceiver, CodedError>>;
+
     /// Sends a test message from this node, and returns it.
     fn test_receiver(&self, receiver: Receiver) -> BoxFuture<'_, Result<Notification, CodedError>>;
 

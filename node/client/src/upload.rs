@@ -76,7 +76,7 @@ impl Client {
         progress: impl FnMut(u64) + Send + 'static,
     ) -> Result<Document<Written<Image>>, Error> {
         let size = image.size_bytes;
-        let mut request = self
+        let call = self
             .call::<()>(Method::POST, &[Image::COLLECTION])
             .param("name", Some(image.name))
             .param("size_bytes", Some(size))
@@ -85,8 +85,19 @@ impl Client {
                 "provisioner",
                 image.provisioning.provisioner.map(Provisioner::name),
             )
-            .param("default_user", image.provisioning.default_user.as_deref())
-            .request()?;
+            .param("default_user", image.provisioning.default_user.as_deref());
+        self.upload(&call, size, content, progress).await
+    }
+
+    /// Sends `size` bytes of `content` as the body of `call`.
+    pub(crate) async fn upload<T: serde::de::DeserializeOwned>(
+        &self,
+        call: &crate::Call<()>,
+        size: u64,
+        content: impl Read + Send + 'static,
+        progress: impl FnMut(u64) + Send + 'static,
+    ) -> Result<T, Error> {
+        let mut request = call.request()?;
         let binary = HeaderValue::from_static("application/octet-stream");
         request.headers_mut().insert(CONTENT_TYPE, binary);
         let (sender, parts) = mpsc::channel(QUEUED);

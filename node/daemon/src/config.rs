@@ -267,6 +267,8 @@ impl DataDir {
             self.0.join(godwit_storage::Storage::CEPH_KEYS),
             self.0.join(godwit_storage::Storage::BACKUP_SECRETS),
             self.change_records(),
+            self.serial_logs(),
+            self.history(),
             // The next cluster of this directory must not read it.
             self.audit_log(),
             self.dashboard(),
@@ -303,6 +305,8 @@ impl DataDir {
             self.0.join(Pool::FILES_DIR),
             self.jobs(),
             self.change_records(),
+            self.serial_logs(),
+            self.history(),
             self.audit_log(),
             self.dashboard(),
             self.alerts(),
@@ -417,6 +421,16 @@ impl DataDir {
     /// The records of what exited VM processes have written.
     pub(crate) fn change_records(&self) -> PathBuf {
         self.0.join("changed-blocks")
+    }
+
+    /// The directory of the serial logs of VM processes that have exited.
+    pub(crate) fn serial_logs(&self) -> PathBuf {
+        self.0.join("serial-logs")
+    }
+
+    /// The directory of the stored history.
+    pub(crate) fn history(&self) -> PathBuf {
+        self.0.join("history")
     }
 
     /// The directory of the audit log.

@@ -17,6 +17,7 @@ pub mod dashboard;
 #[cfg(test)]
 mod fixtures;
 mod health;
+mod history;
 pub mod host;
 pub mod jobs;
 mod listeners;
@@ -227,7 +228,15 @@ async fn serve(
     }
     tasks.spawn(godwit_api::roll_when_leading(backend.clone()));
     tasks.spawn(godwit_api::rebalance_when_leading(backend));
-    tasks.spawn(node.history.clone().run(guests.clone(), replica.clone()));
+    tasks.spawn(
+        node.history
+            .clone()
+            .run(guests.clone(), node.pools.clone(), replica.clone()),
+    );
+    let archive = &node.peer_rpc.archive;
+    tasks.spawn(archive.clone().send_measurements(node.history.clone()));
+    tasks.spawn(archive.clone().mark_operations());
+    tasks.spawn(archive.clone().maintain(guests.ended_logs()));
     tasks.spawn(guests.clone().enforce_limits());
     tasks.spawn(guests.clone().follow_overcommit(replica.clone()));
     tasks.spawn(guests.clone().steer_threads());
@@ -251,7 +260,11 @@ async fn serve(
         None => {}
     }
     let notifier = node.notifier.clone();
-    tasks.spawn(notifier.report_findings(node.pools.clone(), options.dashboard.clone()));
+    tasks.spawn(notifier.report_findings(
+        node.pools.clone(),
+        node.history.clone(),
+        options.dashboard.clone(),
+    ));
     if let Some(monitoring) = monitoring {
         let router = godwit_api::monitoring(router.clone());
         tasks.spawn(godwit_api::serve(router, monitoring, stopped.clone()));

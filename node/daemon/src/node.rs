@@ -276,7 +276,14 @@ impl Node {
             peers.clone(),
             membership.clone(),
         );
+        let archive = crate::history::Archive::new(
+            id,
+            vm_handlers.guests.history_dir(),
+            log.clone(),
+            peers.clone(),
+        );
         let peer_rpc = Arc::new(PeerRpc {
+            archive,
             prepared_memory,
             me: id,
             rbd,

@@ -6,6 +6,7 @@
 
 #![forbid(unsafe_code)]
 
+mod address_watch;
 mod addresses;
 mod advertise;
 mod bridge_lock;
@@ -34,6 +35,7 @@ mod uplinks;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 
+pub use address_watch::AddressWatch;
 pub use addresses::{Range, RangeError, address, mac, nodes, prefix6};
 pub use error::NetworkError;
 pub use firewall_watch::FirewallWatch;

@@ -15,6 +15,7 @@ pub mod loop_device;
 pub mod memory_policy;
 pub mod open_files;
 pub mod own_user;
+pub mod packet_socket;
 pub mod process_ids;
 pub mod random;
 pub mod shell;

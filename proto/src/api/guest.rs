@@ -451,6 +451,9 @@ pub struct Guest {
     /// Whether the VM is being shut down in order to start again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub rebooting: bool,
+    /// Whether the VM boots a rescue system. Its own configuration returns when it stops or reboots.
+    #[serde(default, skip_serializing_if = "super::is_false")]
+    pub rescue: bool,
     /// Present while the VM is being stopped, and after its grace period has expired, from feature level 4.
     /// Requires the request header `Godwit-Feature-Level: 4`.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -184,6 +184,9 @@ pub struct SerialLog {
     pub epoch: u64,
     /// The position after `text`.
     pub offset: u64,
+    /// When the log ended, if the VM has stopped, crashed or migrated since.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ended: Option<super::Time>,
 }
 
 /// A guest's memory, as its balloon driver reports it.

@@ -39,9 +39,11 @@ mod dry_run;
 mod error;
 mod event;
 mod guest;
+mod guest_access;
 mod guest_conversions;
 mod hardware;
 mod health;
+mod history;
 mod image;
 mod image_pull;
 mod job;
@@ -104,8 +106,10 @@ pub use guest::{
     Boot, Cpu, CreateGuest, Disk, Failover, Guest, GuestState, GuestStop, HugePages, Intent,
     MigrateAndResize, MigrateGuest, Moving, NewDisk, Placed, SetPolicy, SetSize, StartGuest,
 };
+pub use guest_access::*;
 pub use hardware::*;
 pub use health::{ConditionKind, HaPause, HaStatus, HostReport, NodeCondition, PauseHa, ResumeHa};
+pub use history::*;
 pub use image::{Image, Seed, Startup};
 pub use image_pull::{CatalogImage, ImageCatalog, ImagePull, ImagePulls, PullImage, PullPhase};
 pub use job::*;
@@ -128,7 +132,7 @@ pub use rebalance::{
     MoveState, Rebalance, RebalanceMove, RebalancePlan, RequestedMove, StartRebalance,
     SuggestedMove,
 };
-pub use receiver::{CreateReceiver, Notification, Receiver, ReceiverType};
+pub use receiver::{ChangeReceiver, CreateReceiver, Notification, Receiver, ReceiverType};
 pub use released::*;
 pub use replication::*;
 pub use resource::*;
@@ -142,9 +146,7 @@ pub use stall::{Stall, StallReason};
 pub use standby::{GuestStandby, StandbyCondition, StandbyUsage};
 pub use time::Time;
 pub use tuning::Tuning;
-pub use usage::{
-    GuestLoad, GuestUsage, History, HostLoad, HostSpace, HostUsage, LoadSample, PoolSpace, Usage,
-};
+pub use usage::{GuestLoad, GuestUsage, HostLoad, HostSpace, HostUsage, PoolSpace, Usage};
 
 /// The header with an idempotency key, by which a request that is sent twice is carried out once: 1
 /// to 255 printable characters.

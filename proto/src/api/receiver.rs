@@ -113,3 +113,61 @@ pub struct Notification {
     /// The problems that have ended.
     pub resolved: Vec<Problem>,
 }
+
+/// `PATCH /v1/receivers/{receiver}`. An absent field keeps its value, and an empty one is removed. The token and the password are
+/// sent only to the server for which they were given, so a new `url` needs them again.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct ChangeReceiver {
+    /// The URL of the webhook or the mail server.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub url: Option<String>,
+    /// The bearer token.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub token: Option<String>,
+    /// The user name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub user: Option<String>,
+    /// The password.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub password: Option<String>,
+    /// The sender of emails.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub from: Option<String>,
+    /// The recipients of emails.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub to: Option<Vec<String>>,
+    /// The CA certificates that verify the server, in PEM.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ca: Option<String>,
+}
+
+impl ChangeReceiver {
+    /// The settings after this change. `None` if a stored secret would go to another URL.
+    #[must_use]
+    pub fn apply(self, old: CreateReceiver) -> Option<CreateReceiver> {
+        let keeps_secret = (self.token.is_none() && old.token.is_some())
+            || (self.password.is_none() && old.password.is_some());
+        if keeps_secret && self.url.as_ref().is_some_and(|url| *url != old.url) {
+            return None;
+        }
+        let choose = |new: Option<String>, old| new.or(old).filter(|text| !text.is_empty());
+        Some(CreateReceiver {
+            url: self.url.unwrap_or(old.url),
+            token: choose(self.token, old.token),
+            user: choose(self.user, old.user),
+            password: choose(self.password, old.password),
+            from: choose(self.from, old.from),
+            to: self.to.unwrap_or(old.to),
+            ca: choose(self.ca, old.ca),
+            ..old
+        })
+    }
+}
+
+impl fmt::Debug for ChangeReceiver {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ChangeReceiver").finish_non_exhaustive()
+    }
+}

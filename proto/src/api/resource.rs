@@ -330,3 +330,15 @@ pub struct Network {
     /// The nodes that have the bridge.
     pub nodes: Vec<Named>,
 }
+
+/// `PUT /v1/networks/{network}`: replaces the settings of a bridged network.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct ChangeNetwork {
+    /// The bridge, which has this name on every node.
+    pub bridge: String,
+    /// The VLAN, 1 to 4094. Without one, frames are not tagged.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub vlan: Option<u16>,
+}

@@ -62,6 +62,9 @@ pub struct GuestUsage {
     /// What the VM's standby costs. Absent while it has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub standby: Option<super::StandbyUsage>,
+    /// The IP addresses that the VM's bridged NICs have claimed in ARP and neighbor discovery, by MAC address.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub addresses: BTreeMap<String, Vec<String>>,
 }
 
 /// The load of a node and of its guests, as one node tells it to another.
@@ -114,36 +117,6 @@ pub struct GuestLoad {
     pub is_complete: bool,
 }
 
-/// The last hour of a node's or a VM's load. Nodes keep it in memory, so it starts again with their daemon.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-pub struct History {
-    /// The samples, oldest first.
-    pub samples: Vec<LoadSample>,
-}
-
-/// Averages over a few seconds. For a node, the CPU wait, disk and network figures are sums over its VMs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-pub struct LoadSample {
-    /// The end of the interval.
-    pub at: Time,
-    /// CPU usage, in thousandths of one CPU.
-    pub cpu_permille: u64,
-    /// The time that vCPUs waited for a CPU, in thousandths of one CPU.
-    pub cpu_wait_permille: u64,
-    /// Memory in use, in bytes.
-    pub memory_bytes: u64,
-    /// Disk read rate.
-    pub read_bytes_per_second: u64,
-    /// Disk write rate.
-    pub written_bytes_per_second: u64,
-    /// Network receive rate.
-    pub received_bytes_per_second: u64,
-    /// Network transmit rate.
-    pub sent_bytes_per_second: u64,
-}
-
 /// The space in the local pools of a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostSpace {
@@ -165,21 +138,4 @@ pub struct PoolSpace {
     pub free_bytes: u64,
     /// The part of the free bytes that migrations must not use.
     pub reserve_bytes: u64,
-}
-
-impl LoadSample {
-    /// A sample without any load.
-    #[must_use]
-    pub const fn idle(at: Time) -> Self {
-        Self {
-            at,
-            cpu_permille: 0,
-            cpu_wait_permille: 0,
-            memory_bytes: 0,
-            read_bytes_per_second: 0,
-            written_bytes_per_second: 0,
-            received_bytes_per_second: 0,
-            sent_bytes_per_second: 0,
-        }
-    }
 }

@@ -571,6 +571,8 @@ pub enum ResourceCommand {
     ChangePool(PoolId, Box<super::PoolChange>),
     /// Create a volume that presents a disk of a backup. Requires feature level 5.
     CreateBackupVolume(Box<super::NewBackupVolume>),
+    /// Give a bridged network this bridge and this VLAN. Requires feature level 5.
+    ChangeNetwork(NetworkId, Box<(String, Option<u16>)>),
 }
 record!(ResourceCommand, Kind::ResourceCommand, version = 1);
 

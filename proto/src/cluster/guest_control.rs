@@ -40,6 +40,29 @@ pub struct GuestControls {
     /// When it last got I/O errors from its storage, since it was started.
     #[rkyv(with = Required<{ field::name("vm.disk_errors") }, 5>)]
     pub disk_errors_at: Option<crate::id::Timestamp>,
+    /// Set while its template boots a rescue system.
+    #[rkyv(with = Required<{ field::name("vm.rescue") }, 5>)]
+    pub rescue: Option<Box<Rescue>>,
+}
+
+/// What is undone when a rescue boot ends.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct Rescue {
+    /// The VM's own configuration.
+    pub original: GuestTemplate,
+    /// The volume with the rescue system, if it is deleted then.
+    pub temporary: Option<VolumeId>,
+}
+
+/// The parameters of a rescue boot.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct RescueBoot {
+    /// The volume with an ISO image.
+    pub volume: VolumeId,
+    /// Whether it is deleted afterwards.
+    pub is_temporary: bool,
+    /// The firmware.
+    pub firmware: crate::api::RescueFirmware,
 }
 
 impl GuestControls {
@@ -115,6 +138,8 @@ pub enum GuestControl {
     Standby(Box<super::StandbyCommand>),
     /// Replace its details. Requires feature level 5.
     Describe(Box<super::GuestDetails>),
+    /// Have it boot a rescue system at its next start, or with `None`, cancel that. Requires feature level 5.
+    Rescue(Option<Box<RescueBoot>>),
 }
 
 /// The hardware of a VM's process after a change.

@@ -136,7 +136,7 @@ pub use guest::{
 };
 pub use guest_control::{
     ChangeStatus, DesiredControls, GuestControl, GuestControls, HardwareChange, HardwareReport,
-    HardwareTarget, Parked,
+    HardwareTarget, Parked, Rescue, RescueBoot,
 };
 pub use guest_edit::{GuestDetails, GuestEdit};
 pub use guest_note::{Forced, GuestFact, GuestNote, GuestStall};

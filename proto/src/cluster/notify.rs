@@ -95,6 +95,8 @@ pub enum HostFinding {
     ReceiverCertificate(String, Timestamp),
     /// The same for the node's OpenID Connect provider. Requires feature level 5.
     ProviderCertificate(Timestamp),
+    /// A pool that has little free space will be full at about this time. Requires feature level 5.
+    PoolFullAt(PoolId, Timestamp),
 }
 
 impl HostFinding {
@@ -106,7 +108,7 @@ impl HostFinding {
     pub const fn needs_level_5(&self) -> bool {
         matches!(
             self,
-            Self::ReceiverCertificate(..) | Self::ProviderCertificate(_)
+            Self::ReceiverCertificate(..) | Self::ProviderCertificate(_) | Self::PoolFullAt(..)
         )
     }
 }
@@ -135,5 +137,7 @@ pub enum NotifyCommand {
     Report(NodeId, Vec<HostFinding>),
     /// Replace [`Receiver::owed`], if [`Receiver::messages`] still has this value.
     Owe(ReceiverId, u64, Vec<Alert>),
+    /// Replace the endpoint of a receiver, if it still has the key with this digest. Requires feature level 5.
+    Change(ReceiverId, Box<([u8; 32], SealedEndpoint)>),
 }
 record!(NotifyCommand, Kind::NotifyCommand, version = 1);

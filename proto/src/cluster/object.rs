@@ -213,6 +213,7 @@ impl ResourceCommand {
                 Some((FeatureLevel::HEALTH, "scrubbing a retained copy"))
             }
             Self::ChangeRetained(..) => super::RetainedCopy::REQUIRES,
+            Self::ChangeNetwork(..) => Some((FeatureLevel::HEALTH, "changing a network")),
             Self::CreateBackupVolume(_) => Some((FeatureLevel::HEALTH, "attaching a backup")),
         }
     }

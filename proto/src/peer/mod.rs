@@ -5,10 +5,12 @@
 //! none yet. Data with a format of its own (log entries, Raft messages, heartbeats) is embedded as
 //! bytes, with its own checksums and versions.
 
+mod history;
 mod request;
 mod response;
 mod standby;
 
+pub use history::{HistoryPoint, HistoryQuery, HistoryRequest, Measurement, SeriesId};
 pub use request::{
     CloneRequest, CloneStep, DataRequest, JoinRequest, LeaderRequest, NewVolume, PeerRequest,
     Relayed, RelayedNotification, VolumeSource,

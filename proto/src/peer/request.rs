@@ -182,6 +182,14 @@ pub enum PeerRequest {
     /// Estimate how many bytes of these volumes still equal their images: [`PeerResponse::Text`] with a JSON object, keyed by
     /// volume ID. Requires feature level 5.
     ImageBytes(Vec<VolumeId>),
+    /// Send this JSON command to a VM's guest agent: [`PeerResponse::Text`] with an [`AgentReply`](crate::process::AgentReply).
+    /// Requires feature level 5.
+    AgentCommand(Box<(GuestId, String)>),
+    /// Read the serial log of a VM's last process on the receiver that has exited: [`PeerResponse::Text`], if there is one.
+    /// Requires feature level 5.
+    EndedSerialLog(GuestId),
+    /// A request about the stored history. Requires feature level 5.
+    StoredHistory(Box<super::HistoryRequest>),
 }
 
 /// A request about jobs, backups or the content of VMs. The response is a [`PeerResponse::Text`].

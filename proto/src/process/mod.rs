@@ -20,6 +20,7 @@
 //! build speaks version V and V-1 ([`VERSIONS`]): so a daemon can control guest processes that an older build
 //! started, and an older daemon those of a newer build.
 
+mod agent;
 mod console;
 mod control;
 mod mandate;
@@ -27,6 +28,7 @@ mod request;
 mod response;
 mod standby;
 
+pub use agent::AgentReply;
 pub use console::{ConsoleEvent, ConsoleSession, InvalidEvent};
 pub use control::{Control, HardwareStatus, NewDevice};
 pub use mandate::{

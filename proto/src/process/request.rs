@@ -160,6 +160,9 @@ pub enum Request {
     CopyMemory(Box<(MigrationId, MigrateRequest)>),
     /// Cancel the copy with this ID, if it is in progress: [`Response::Ok`](super::Response::Ok).
     CancelMemoryCopy(MigrationId),
+    /// Send this JSON command to the guest agent: [`Response::Json`](super::Response::Json) with an
+    /// [`AgentReply`](super::AgentReply).
+    AgentCommand(String),
 }
 
 impl Request {

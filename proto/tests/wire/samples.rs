@@ -253,6 +253,7 @@ fn request_name(request: &Request) -> &'static str {
         Request::Capture { .. } => "capture",
         Request::CreateFromMemory(_) => "create-from-memory",
         Request::GuestAgent => "guest-agent",
+        Request::AgentCommand(_) => "agent-command",
         Request::Control(control) => hot_plug::request_name(control),
     }
 }
@@ -364,6 +365,7 @@ pub(crate) fn requests() -> Vec<Request> {
             ..minimal_guest_spec()
         })),
         Request::GuestAgent,
+        Request::AgentCommand("{}".into()),
         Request::Standby(Box::new(StandbyRequest::SwitchOver)),
         Request::Standby(Box::new(StandbyRequest::Wait(Some(StandbyStatus {
             epoch: godwit_proto::id::Epoch::new(9),

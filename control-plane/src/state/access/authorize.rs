@@ -234,6 +234,7 @@ impl Author<'_> {
                 | GuestControl::Reboot
                 | GuestControl::Rename(_)
                 | GuestControl::Describe(_)
+                | GuestControl::Rescue(_)
                 | GuestControl::Protect(_) => operates(guest),
                 GuestControl::Change {
                     wanted,

@@ -51,7 +51,7 @@ impl State {
         template
     }
 
-    /// Rejects the jobs that would copy or replace all disks of a VM that has the disk of a backup.
+    /// Rejects the jobs that would copy or replace all disks of a VM that has the disk of a backup, or a rescue system.
     pub(super) fn check_no_backup_disk(&self, guest: &Guest, task: &Task) -> Result<(), Refusal> {
         let is_unaffected = matches!(
             task,
@@ -61,6 +61,9 @@ impl State {
                     ..
                 }
         );
+        if !is_unaffected {
+            crate::state::rescue::check_not_in_rescue(guest)?;
+        }
         match is_unaffected
             || self
                 .volumes_of(&guest.template)

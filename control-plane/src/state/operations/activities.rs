@@ -23,6 +23,17 @@ pub struct Conflict {
 }
 
 impl VmAction {
+    const fn changes_template(self) -> bool {
+        matches!(
+            self,
+            Self::Edit
+                | Self::ChangeHardware
+                | Self::ResizeMigrated
+                | Self::QueueRollback
+                | Self::ReplaceDisks
+        )
+    }
+
     pub(crate) fn of_migration(guest: &Guest, reason: &MigrationReason, terms: &Terms) -> Self {
         match reason {
             MigrationReason::Asked => Self::Migrate,
@@ -78,6 +89,9 @@ impl State {
     /// # Errors
     /// [`Refusal::Busy`], which names that operation.
     pub fn check_conflicts(&self, guest: &Guest, action: VmAction) -> Result<(), Refusal> {
+        if action.changes_template() {
+            crate::state::rescue::check_not_in_rescue(guest)?;
+        }
         let found = self.first_conflict(guest, action, self.has_level_4());
         found.map_or(Ok(()), |conflict| {
             Err(self.rejection(guest, action, conflict))

@@ -40,6 +40,7 @@ mod redundancy;
 mod replicas;
 pub(crate) mod replicated;
 mod requests;
+mod rescue;
 mod resize;
 mod restore;
 mod retention;

@@ -16,6 +16,13 @@ enum Destination<'a> {
 }
 
 impl Scoped<'_> {
+    /// Notes the executable, the file or the user in a guest that the request concerns.
+    pub(crate) fn note_subject(&self, subject: &str) {
+        if let Some(record) = lock(&self.access.record).as_mut() {
+            record.destination = Some(shorten(subject));
+        }
+    }
+
     /// Notes a command of the request, which may still be denied.
     pub(crate) fn note_for_audit(&self, command: &Command) {
         let mut record = lock(&self.access.record);

@@ -49,6 +49,7 @@ pub(super) fn need(method: &Method, route: Option<&str>) -> Need {
             | "/v1/cluster/ha"
             | "/v1/events"
             | "/v1/usage"
+            | "/v1/history"
             | "/v1/problems"
             | "/v1/guests"
             | "/v1/guests/{guest}"
@@ -103,6 +104,7 @@ pub(super) fn need(method: &Method, route: Option<&str>) -> Need {
             "/v1/guests/{guest}/console"
             | "/v1/guests/{guest}/connect"
             | "/v1/guests/{guest}/serial-log"
+            | "/v1/guests/{guest}/file"
             | "/v1/backup-targets/{backup-target}/files"
             | "/v1/volumes/{volume}/export",
         ) => Project(Operator),
@@ -111,6 +113,7 @@ pub(super) fn need(method: &Method, route: Option<&str>) -> Need {
             "GET",
             "/metrics"
             | "/v1/pools/{pool}/usage"
+            | "/v1/pools/{pool}/history"
             | "/v1/cluster/ca"
             | "/v1/cluster/rebalance"
             | "/v1/operations/{operation}"
@@ -151,6 +154,9 @@ pub(super) fn need(method: &Method, route: Option<&str>) -> Need {
             | "/v1/guests/{guest}/networks"
             | "/v1/guests/{guest}/remove-device"
             | "/v1/guests/{guest}/eject"
+            | "/v1/guests/{guest}/exec"
+            | "/v1/guests/{guest}/ssh-keys"
+            | "/v1/guests/{guest}/rescue"
             | "/v1/guests/{guest}/snapshots"
             | "/v1/guests/{guest}/clone"
             | "/v1/guests/{guest}/template"
@@ -168,6 +174,8 @@ pub(super) fn need(method: &Method, route: Option<&str>) -> Need {
             | "/v1/guests/{guest}/hardware"
             | "/v1/guests/{guest}/name"
             | "/v1/guests/{guest}/nic"
+            | "/v1/guests/{guest}/file"
+            | "/v1/guests/{guest}/password"
             | "/v1/guests/{guest}/policy"
             | "/v1/guests/{guest}/size"
             | "/v1/security-groups/{security-group}"
@@ -178,6 +186,7 @@ pub(super) fn need(method: &Method, route: Option<&str>) -> Need {
             "DELETE",
             "/v1/guests/{guest}"
             | "/v1/guests/{guest}/pending"
+            | "/v1/guests/{guest}/rescue"
             | "/v1/security-groups/{security-group}"
             | "/v1/retained-copies/{retained-copy}"
             | "/v1/volumes/{volume}"
@@ -248,6 +257,7 @@ pub(super) fn is_audited(method: &Method, route: &str) -> bool {
             route,
             "/v1/guests/{guest}/console"
                 | "/v1/guests/{guest}/connect"
+                | "/v1/guests/{guest}/file"
                 | "/v1/volumes/{volume}/export"
                 | "/v1/backup-targets/{backup-target}/files"
                 | "/v1/cluster/state"

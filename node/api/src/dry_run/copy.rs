@@ -162,6 +162,8 @@ impl Cluster for ClusterCopy {
         end_guest(GuestId) -> Result<(), CodedError> = Ok(());
         guest_usage(GuestId) -> Option<api::GuestUsage> = None;
         history(NodeId, Option<GuestId>) -> Option<api::History> = None;
+        stored_history(godwit_proto::peer::HistoryQuery) -> crate::StoredHistory = crate::StoredHistory::default();
+        ended_serial_log(GuestId) -> Option<api::SerialLog> = None;
         await_ceph_key(PoolId, RbdPool) -> Vec<String> = Vec::new();
         read_audit(api::AuditQuery) -> api::AuditPage = api::AuditPage { items: Vec::new(), unreachable: Vec::new() };
     }
@@ -173,6 +175,7 @@ impl Cluster for ClusterCopy {
         readings(MigrationId) -> Box<dyn Stream>;
         cancel_migration(MigrationId) -> ();
         reset_guest(GuestId) -> ();
+        agent_command(GuestId, String) -> godwit_proto::process::AgentReply;
         serial_log(GuestId, Option<(Epoch, u64)>) -> api::SerialLog;
         forecast(GuestId, NodeId) -> String;
         restart(NodeId) -> ();
@@ -235,5 +238,6 @@ impl Notifications for ClusterCopy {
 
     unsupported! {
         test_receiver(Receiver) -> api::Notification;
+        unseal_receiver(Receiver) -> api::CreateReceiver;
     }
 }

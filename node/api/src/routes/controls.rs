@@ -34,6 +34,9 @@ struct LogQuery {
     epoch: Option<u64>,
     /// The `offset` of the previous response.
     offset: Option<u64>,
+    /// Read the end of the log from before the VM's last start or migration. Requires feature level 5.
+    #[serde(default)]
+    previous: bool,
 }
 
 pub(super) fn routes(routes: Routes) -> Routes {
@@ -84,11 +87,11 @@ pub(super) fn routes(routes: Routes) -> Routes {
             answers::<SerialLog>(
                 200,
                 "showSerialLog",
-                "Reads the serial output of a running VM.",
+                "Reads the serial output of a VM.",
             )
             .reads(),
         )
-        .note("A response has at most 256 KiB of output. The log begins again when the VM starts or migrates.")
+        .note("A response has at most 256 KiB of output. The log begins again when the VM starts or migrates. For a VM that is not running, it is the end of the last log.")
         .fails(&[
             WrongState,
             Console,
@@ -98,7 +101,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
         ])
 }
 
-fn control(guest: &Guest, control: GuestControl) -> Decision {
+pub(super) fn control(guest: &Guest, control: GuestControl) -> Decision {
     Decision::again(Command::Guest(GuestCommand::Control {
         guest: guest.id,
         control: Box::new(control),
@@ -181,12 +184,26 @@ async fn serial_log(
         return Err(ApiError::invalid("epoch and offset must be used together"));
     }
     api.refresh(false).await?;
-    let guest = api.look(|state| {
+    let (guest, running, keeps_logs) = api.look(|state| {
         let guest = find::guest(state, &name)?;
-        check_on_node(state, guest, "reading the serial log").map(|()| guest.id)
+        let running = check_on_node(state, guest, "reading the serial log");
+        Ok::<_, CodedError>((guest.id, running, state.has_level_5()))
     })?;
     let after = query.epoch.map(Epoch::new).zip(query.offset);
-    let log = api.cluster.serial_log(guest, after).await?;
+    let live = match running {
+        Ok(()) if query.previous => Err(CodedError::new(
+            WrongState,
+            "no node that is up has an earlier log of the VM",
+        )),
+        Ok(()) => api.cluster.serial_log(guest, after).await,
+        Err(error) => Err(error),
+    };
+    let log = match live {
+        Err(error) if error.code() == WrongState && after.is_none() && keeps_logs => {
+            api.cluster.ended_serial_log(guest).await.ok_or(error)?
+        }
+        live => live?,
+    };
     Ok(json(StatusCode::OK, &log))
 }
 

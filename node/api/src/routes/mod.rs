@@ -11,6 +11,7 @@ pub(super) mod console;
 mod controls;
 pub(super) mod drains;
 pub(super) mod events;
+mod guest_access;
 pub(super) mod guests;
 pub(super) mod ha_pause;
 mod hardware;
@@ -22,6 +23,7 @@ mod image_pulls;
 pub(super) mod images;
 mod jobs;
 pub(super) mod migrations;
+mod network_settings;
 pub(super) mod nodes;
 mod notifications;
 pub(super) mod operation_records;
@@ -66,7 +68,9 @@ pub(super) fn of_resources(routes: Routes) -> Routes {
         notifications::routes,
         settings::routes,
         controls::routes,
+        guest_access::routes,
         hardware::routes,
+        network_settings::routes,
         upgrade::routes,
         host_report::routes,
         history::routes,

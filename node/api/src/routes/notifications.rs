@@ -13,7 +13,7 @@ use crate::collection::{Collection, Deletable};
 use crate::error::ApiError;
 use crate::extract::{Json, Name, NoBody, NoQuery, Query};
 use crate::idempotency::Requester;
-use crate::openapi::{Routes, answers, creates};
+use crate::openapi::{Routes, answers, changes, creates};
 use crate::response::{as_of, json};
 use crate::service::{Api, Decision, ReadQuery};
 
@@ -49,6 +49,12 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .fails(&[FeatureLevel])
         .post("/v1/receivers", create, created)
         .fails(&[Disk, FeatureLevel])
+        .patch(
+            "/v1/receivers/{receiver}",
+            change,
+            changes::<api::Receiver>("changeReceiver", "Changes a receiver."),
+        )
+        .fails(&[Disk, FeatureLevel, Other])
         .post("/v1/receivers/{receiver}/test", test, tested.reads())
         .fails(&[NotFound, Other])
 }
@@ -76,6 +82,28 @@ async fn create(
     let command = Command::Notify(NotifyCommand::Create(id, request.name, endpoint));
     let decide = |_: &Scoped<'_>| Ok(Decision::again(command.clone()));
     api.create_object::<Receiver>(&asked, decide).await
+}
+
+async fn change(
+    api: Api,
+    Name(name): Name,
+    requester: Requester,
+    _: NoQuery,
+    Json(request): Json<api::ChangeReceiver>,
+) -> Result<Response, ApiError> {
+    // Without the secrets, as for a new receiver.
+    let asked = requester.request(&(&name, &request.from, &request.to));
+    api.refresh(false).await?;
+    let receiver = api.look(|state| state.resolve::<Receiver>(&name).cloned())?;
+    let (id, replaced) = (receiver.id, receiver.endpoint.key_digest);
+    let settings = request.apply(api.cluster.unseal_receiver(receiver).await?);
+    let settings = settings.ok_or_else(|| {
+        ApiError::invalid("a new URL needs the token or the password again, or an empty one")
+    })?;
+    let change = Box::new((replaced, api.cluster.seal_receiver(&settings)?));
+    let command = Command::Notify(NotifyCommand::Change(id, change));
+    api.change_object::<Receiver>(&asked, |_| Ok(Decision::again(command.clone())))
+        .await
 }
 
 async fn test(api: Api, Name(name): Name, _: NoQuery, _: NoBody) -> Result<Response, ApiError> {

@@ -57,6 +57,13 @@ red     viewer   GET    /v1/guests/red%2Fweb/agent
 red     viewer   GET    /v1/guests/red%2Fweb/explain
 red     viewer   GET    /v1/guests/red%2Fweb/history
 red     viewer   GET    /v1/guests/red%2Fweb/settings
+red     operator POST   /v1/guests/red%2Fweb/exec {"command":["id"]}
+red     operator GET    /v1/guests/red%2Fweb/file?path=/x
+red     operator PUT    /v1/guests/red%2Fweb/file?path=/x
+red     operator PUT    /v1/guests/red%2Fweb/password {"user":"root","password":"p"}
+red     operator POST   /v1/guests/red%2Fweb/ssh-keys {"user":"root","keys":[]}
+red     operator POST   /v1/guests/red%2Fweb/rescue {"volume":"red/data"}
+red     operator DELETE /v1/guests/red%2Fweb/rescue
 red     viewer   GET    /v1/volumes/red%2Fdata
 red     viewer   GET    /v1/images/red%2Fbase
 red     viewer   GET    /v1/security-groups/red%2Fssh
@@ -185,6 +192,7 @@ cluster admin    POST   /v1/cluster/raise-baseline
 cluster admin    PATCH  /v1/cluster/settings {"strategy":"pack"}
 cluster admin    GET    /v1/cluster/state
 cluster admin    POST   /v1/networks {"name":"new","bridge":"br1"}
+cluster admin    PUT    /v1/networks/lan {"bridge":"br2"}
 cluster admin    DELETE /v1/networks/lan
 cluster admin    POST   /v1/pools {"name":"new","kind":"local","path":"/new"}
 cluster admin    PUT    /v1/pools/shared/ceph {"conf":"c","keyring":"k"}
@@ -198,11 +206,14 @@ cluster admin    POST   /v1/rolls/x/resume {"batches":[],"timeout_seconds":1}
 cluster admin    POST   /v1/rolls/x/report {"driver":1,"report":{"request-drain":{"node":"a"}}}
 cluster admin    POST   /v1/rolls/x/abort
 any     viewer   GET    /v1/problems
+any     viewer   GET    /v1/history
+cluster viewer   GET    /v1/pools/local/history
 any     viewer   GET    /v1/setting-declarations
 cluster viewer   GET    /v1/receivers
 cluster viewer   GET    /v1/receivers/x
 cluster admin    POST   /v1/receivers {"name":"x","type":"webhook","url":"https://a.test"}
 cluster admin    POST   /v1/receivers/x/test
+cluster admin    PATCH  /v1/receivers/x {"token":"t"}
 cluster admin    DELETE /v1/receivers/x
 cluster admin    DELETE /v1/nodes/b
 cluster admin    POST   /v1/projects {"name":"new"}

@@ -23,7 +23,8 @@ use godwit_proto::id::{
     Epoch, GuestId, IdentityId, MigrationId, NetworkId, NodeId, PoolId, RequestId, Revision,
     Timestamp,
 };
-use godwit_proto::process::ConsoleKind;
+use godwit_proto::peer::HistoryQuery;
+use godwit_proto::process::{AgentReply, ConsoleKind};
 use prometheus_client::registry::Registry;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
 use tokio::sync::{Notify, watch};
@@ -35,27 +36,12 @@ use super::api::{BoxFuture, Cluster, ClusterStatus, Options, Stream};
 mod backups;
 #[path = "fake/images.rs"]
 mod images;
+#[path = "fake/load.rs"]
+mod load;
 #[path = "fake/node_report.rs"]
 mod node_report;
 #[path = "fake/notifications.rs"]
 mod notifications;
-
-/// What each guest uses.
-const GUEST_USAGE: GuestUsage = GuestUsage {
-    port_conflicts: Vec::new(),
-    processor_permille: Some(1250),
-    resident_bytes: 300 << 20,
-    huge_page_bytes: Some(296 << 20),
-    dirty_bytes_per_second: Some(12 << 20),
-    read_bytes_per_second: Some(3 << 20),
-    written_bytes_per_second: Some(1 << 20),
-    received_bytes_per_second: Some(512 << 10),
-    sent_bytes_per_second: Some(0),
-    outdated: false,
-    limits_error: None,
-    guest_memory: None,
-    standby: None,
-};
 
 /// A fake cluster.
 pub(super) struct Fake {
@@ -445,7 +431,7 @@ impl Cluster for Fake {
     fn guest_usage(&self, guest: GuestId) -> BoxFuture<'_, Option<GuestUsage>> {
         let runs = |guest: &Guest| guest.ownership.runners().next().is_some();
         let runs = self.state().guest(guest).is_some_and(runs);
-        let usage = runs.then_some(GUEST_USAGE);
+        let usage = runs.then_some(load::GUEST_USAGE);
         Box::pin(async move { usage })
     }
 
@@ -494,12 +480,28 @@ impl Cluster for Fake {
                 boot_id: None,
                 nat_paths: Vec::new(),
             },
-            guests: here.map(|guest| (guest, GUEST_USAGE)).collect(),
+            guests: here.map(|guest| (guest, load::GUEST_USAGE)).collect(),
             space: self.space.lock().unwrap().clone(),
             load: None,
         };
         let usage = state.holds_lease(node).then_some(usage);
         Box::pin(async move { usage })
+    }
+
+    fn stored_history(&self, query: HistoryQuery) -> BoxFuture<'_, crate::StoredHistory> {
+        Box::pin(std::future::ready(load::stored(&self.state(), &query)))
+    }
+
+    fn agent_command(
+        &self,
+        _: GuestId,
+        _: String,
+    ) -> BoxFuture<'_, Result<AgentReply, CodedError>> {
+        Box::pin(async { Ok(AgentReply::Rejected("no".into())) })
+    }
+
+    fn ended_serial_log(&self, _: GuestId) -> BoxFuture<'_, Option<SerialLog>> {
+        Box::pin(async { None })
     }
 
     fn history(&self, node: NodeId, _: Option<GuestId>) -> BoxFuture<'_, Option<History>> {
@@ -602,6 +604,7 @@ impl Cluster for Fake {
                 text,
                 epoch,
                 offset,
+                ended: None,
             })
         })
     }

@@ -14,6 +14,7 @@ mod freshness;
 mod guards;
 mod guests;
 mod hardware;
+mod history;
 mod images;
 mod isolation;
 mod members;

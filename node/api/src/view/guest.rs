@@ -152,6 +152,7 @@ fn view(
         delete_protection: guest.controls.is_protected,
         pause_requested: guest.controls.is_paused,
         rebooting: guest.controls.is_rebooting,
+        rescue: guest.controls.rescue.is_some(),
         stop: stop(guest).filter(|_| state.has_level_4()),
         backup: guest.backups.as_ref().map(|backups| api::BackupStatus {
             last_success: backups.last_success.map(Into::into),

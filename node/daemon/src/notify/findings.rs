@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use godwit_control_plane::problems::{HostFacts, findings};
 use godwit_proto::cluster::{Command, NotifyCommand, Receiver};
-use godwit_proto::id::{ReceiverId, Timestamp};
+use godwit_proto::id::Timestamp;
 
 use super::Notifier;
 use crate::dashboard::Server;
@@ -21,6 +21,7 @@ impl Notifier {
     pub(crate) async fn report_findings(
         self: Arc<Self>,
         pools: Arc<Pools>,
+        history: Arc<crate::vms::history::LoadHistory>,
         dashboard: Option<Arc<dyn Server>>,
     ) {
         let mut expiries = BTreeMap::new();
@@ -28,6 +29,7 @@ impl Notifier {
             next_poll(INTERVAL).await;
             let facts = HostFacts {
                 pools: pools.capacities(),
+                full_at: history.pools_full_at(),
                 dashboard_expiry: dashboard
                     .as_ref()
                     .and_then(|server| last_expiry(server.certificate().as_slice())),
@@ -54,25 +56,29 @@ impl Notifier {
         }
     }
 
-    /// When the certificates of `--server-ca` expire. A receiver never changes, so each is decrypted only once.
+    /// When the certificates of `--server-ca` expire. Each endpoint has a separate key, and is decrypted only once.
     async fn receiver_expiries(
         &self,
-        known: &mut BTreeMap<ReceiverId, Option<Timestamp>>,
+        known: &mut BTreeMap<[u8; 32], Option<Timestamp>>,
     ) -> BTreeMap<String, Timestamp> {
         // A worker has no keys.
         let receivers: Vec<Receiver> = self.log.with_state(|state| {
             let all = state.objects().filter(|_| !self.me.is_worker());
             all.cloned().collect()
         });
-        known.retain(|id, _| receivers.iter().any(|receiver| receiver.id == *id));
+        known.retain(|id, _| {
+            receivers
+                .iter()
+                .any(|receiver| receiver.endpoint.key_digest == *id)
+        });
         let mut found = BTreeMap::new();
         for receiver in receivers {
-            if !known.contains_key(&receiver.id)
+            if !known.contains_key(&receiver.endpoint.key_digest)
                 && let Ok(endpoint) = self.endpoint(&receiver).await
             {
-                known.insert(receiver.id, last_expiry(&endpoint.roots));
+                known.insert(receiver.endpoint.key_digest, last_expiry(&endpoint.roots));
             }
-            if let Some(Some(expiry)) = known.get(&receiver.id) {
+            if let Some(Some(expiry)) = known.get(&receiver.endpoint.key_digest) {
                 found.insert(receiver.meta.name, *expiry);
             }
         }

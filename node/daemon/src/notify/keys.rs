@@ -127,21 +127,24 @@ impl Notifier {
         let mut fetched = BTreeSet::new();
         loop {
             let missing: Vec<_> = self.log.with_state(|state| {
-                fetched.retain(|id| state.object::<Receiver>(*id).is_some());
                 state
                     .objects::<Receiver>()
-                    .filter(|one| !fetched.contains(&one.id))
+                    .filter(|one| !fetched.contains(&one.endpoint.key_digest))
                     .cloned()
                     .collect()
             });
             let used = self.key_digests();
+            fetched.retain(|digest| used.contains(digest));
             locked(&self.keys).retain(|digest, _| used.contains(digest));
             for receiver in &missing {
                 if self.key(receiver).await.is_ok() {
-                    fetched.insert(receiver.id);
+                    fetched.insert(receiver.endpoint.key_digest);
                 }
             }
-            if missing.iter().any(|one| !fetched.contains(&one.id)) {
+            if missing
+                .iter()
+                .any(|one| !fetched.contains(&one.endpoint.key_digest))
+            {
                 sleep(RETRY_INTERVAL).await;
             } else if changes.changed().await.is_err() {
                 return std::future::pending().await;

@@ -167,6 +167,22 @@ impl Notifications for ApiBackend {
         Ok(sealed)
     }
 
+    fn unseal_receiver(
+        &self,
+        receiver: Receiver,
+    ) -> BoxFuture<'_, Result<CreateReceiver, CodedError>> {
+        Box::pin(async move {
+            let key = self.0.notifier.key(&receiver).await;
+            key.and_then(|key| keys::unseal(&receiver.endpoint, &key))
+                .map_err(|reason| {
+                    CodedError::new(
+                        ErrorCode::Other,
+                        format!("cannot read receiver {}: {reason}", receiver.meta.name),
+                    )
+                })
+        })
+    }
+
     fn test_receiver(&self, receiver: Receiver) -> BoxFuture<'_, Result<Notification, CodedError>> {
         Box::pin(async move {
             let (notifier, batch) = (&self.0.notifier, Batch::default());

@@ -218,6 +218,25 @@ impl Cluster for ApiBackend {
         Box::pin(self.0.vm_requests.history(node, guest))
     }
 
+    fn stored_history(
+        &self,
+        query: godwit_proto::peer::HistoryQuery,
+    ) -> BoxFuture<'_, godwit_api::StoredHistory> {
+        Box::pin(self.0.peer_rpc.archive.read(query))
+    }
+
+    fn agent_command(
+        &self,
+        guest: GuestId,
+        command: String,
+    ) -> BoxFuture<'_, Result<godwit_proto::process::AgentReply, CodedError>> {
+        Box::pin(self.0.vm_requests.agent_command(guest, command))
+    }
+
+    fn ended_serial_log(&self, guest: GuestId) -> BoxFuture<'_, Option<SerialLog>> {
+        Box::pin(self.0.vm_requests.ended_serial_log(guest))
+    }
+
     fn host_report(
         &self,
         node: NodeId,

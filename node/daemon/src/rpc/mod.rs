@@ -1,5 +1,6 @@
 //! Requests to and from other nodes, who may make them, and the backend of the HTTP API.
 
+mod agent_relay;
 pub(crate) mod api_backend;
 pub(crate) mod authorize;
 mod console_relay;

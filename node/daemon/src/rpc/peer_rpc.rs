@@ -44,6 +44,7 @@ pub(crate) struct PeerRpc {
     pub(crate) agent: Arc<AgentLoop>,
     pub(crate) arbiter: Arc<StandbyArbiter>,
     pub(crate) guests: Arc<VmHandlers>,
+    pub(crate) archive: Arc<crate::history::Archive>,
     pub(crate) key: Arc<CaKey>,
     pub(crate) rbd: Arc<RbdPools>,
     pub(crate) admission: Arc<Admission>,
@@ -108,6 +109,8 @@ impl PeerRpc {
             | PeerRequest::EndGuest { .. }
             | PeerRequest::ResetGuest { .. }
             | PeerRequest::SerialLog { .. }
+            | PeerRequest::EndedSerialLog(_)
+            | PeerRequest::AgentCommand(_)
             | PeerRequest::Forecast { .. }
             | PeerRequest::AwaitForecast { .. }
             | PeerRequest::GuestUsage { .. }
@@ -126,6 +129,7 @@ impl PeerRpc {
                 let text = "volumes are copied as replicas";
                 return Err(CodedError::new(ErrorCode::NotFound, text));
             }
+            PeerRequest::StoredHistory(request) => self.archive.respond(from, *request).await?,
             PeerRequest::AwaitMemory(copy) => self.prepared_memory.receive(from, *copy).await?,
             PeerRequest::ReadDiskLease { guest } => self.disk_leases.respond(guest).await,
             PeerRequest::Data(request) => return self.jobs.answer(from, *request).await,

@@ -88,6 +88,16 @@ impl VmHandlers {
                 let log = self.with_guests(move |guests| guests.serial_log(guest, after));
                 text(Some(log.await?))
             }
+            PeerRequest::EndedSerialLog(guest) => {
+                let log = self.with_guests(move |guests| Ok(guests.ended_logs().read(guest)));
+                text(log.await?)
+            }
+            PeerRequest::AgentCommand(request) => {
+                let (guest, command) = *request;
+                let reply = self
+                    .with_guests(move |guests| super::agent_relay::send(guests, guest, command));
+                text(Some(reply.await?))
+            }
             PeerRequest::Forecast { guest, target } => {
                 PeerResponse::Text(Some(self.forecast(guest, target).await?))
             }
@@ -201,6 +211,7 @@ impl VmHandlers {
                 .collect(),
             outdated: self.guests.outdated().contains(&guest),
             limits_error: self.guests.limits_error(guest),
+            addresses: self.guests.bridged_addresses()(guest),
             ..usage.into()
         })
     }
@@ -209,7 +220,9 @@ impl VmHandlers {
         let space = self.pools.measure().await;
         let used = self.guests.usage().into_iter();
         let outdated = self.guests.outdated();
+        let addresses = self.guests.bridged_addresses();
         let usage_of = |guest, usage: Usage| GuestUsage {
+            addresses: addresses(guest),
             outdated: outdated.contains(&guest),
             limits_error: self.guests.limits_error(guest),
             ..usage.into()

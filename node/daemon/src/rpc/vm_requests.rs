@@ -10,6 +10,7 @@
 //!                                    '== the guest's process == samples ==> a process of the target
 //! ```
 
+mod agent;
 mod console;
 mod forward;
 
@@ -107,6 +108,28 @@ impl VmRequests {
         let after = after.map(Box::new);
         let request = PeerRequest::SerialLog { guest, after };
         parse_document(self.call(&host, request, PEER_TIME).await?)
+    }
+
+    /// Returns the newest log that a node keeps of a VM's processes that have exited.
+    pub(crate) async fn ended_serial_log(&self, guest: GuestId) -> Option<SerialLog> {
+        let (nodes, highest) = self.replica.with_state(|state| {
+            let up = state
+                .nodes()
+                .filter(|node| node.id == self.me || state.holds_lease(node.id));
+            let nodes = Vec::from_iter(up.filter_map(|node| peer_of(state, node.id).ok()));
+            Some((nodes, state.guest(guest)?.ownership.highest))
+        })?;
+        let read = async |node| {
+            let response = self.call(node, PeerRequest::EndedSerialLog(guest), PEER_TIME);
+            let response = tokio::time::timeout(PEER_TIME, response).await;
+            parse_document::<SerialLog>(response.ok()?.ok()?).ok()
+        };
+        let logs = futures_util::future::join_all(nodes.iter().map(read)).await;
+        let logs = logs
+            .into_iter()
+            .flatten()
+            .filter(|log| log.epoch <= highest.get());
+        logs.max_by_key(|log| log.epoch)
     }
 
     /// Forecasts the migration of a guest to `target`, and returns JSON. The guest is not moved.

@@ -13,7 +13,7 @@ use godwit_proto::cluster::{
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::firmware::Firmware;
 use godwit_proto::id::{GuestId, JobId, MigrationId, NodeId};
-use godwit_proto::peer::{DataRequest, PeerRequest, StandbyQuery};
+use godwit_proto::peer::{DataRequest, HistoryRequest, PeerRequest, StandbyQuery};
 
 /// Checks a request of a worker, before the checks that apply to all nodes.
 pub(crate) fn check_request(
@@ -117,6 +117,8 @@ impl Worker<'_> {
                     self.state.standbys_on(self.id).any(|vm| vm.id == guest)
                 }
             },
+            // The receiver drops the measurements of other nodes and their VMs.
+            PeerRequest::StoredHistory(request) => !matches!(**request, HistoryRequest::Merge(..)),
             PeerRequest::Cancel { migration } => self.takes_part_in(*migration),
             PeerRequest::AwaitForecast { guest } => self.hosts(*guest),
             PeerRequest::AwaitMemory(copy) => self.hosts(copy.guest),
@@ -151,6 +153,8 @@ impl Worker<'_> {
             | PeerRequest::ConsoleSession(_)
             | PeerRequest::Connect { .. }
             | PeerRequest::SerialLog { .. }
+            | PeerRequest::EndedSerialLog(_)
+            | PeerRequest::AgentCommand(_)
             | PeerRequest::ResetGuest { .. }
             | PeerRequest::Restart
             | PeerRequest::HostReport

@@ -330,6 +330,9 @@ impl GuestSlot {
             Request::Reset => self.reset_on_request()?,
             Request::PowerButton => self.press_power_button()?,
             Request::GuestAgent => return Ok(Response::Json(json(&self.describe_agent()?))),
+            Request::AgentCommand(command) => {
+                return Ok(Response::Json(json(&self.agent_command(&command))));
+            }
             Request::Save => return self.change(Guest::save).map(Response::Saved),
             Request::Snapshot { dir } => {
                 return self.snapshot(dir.as_ref()).map(Response::Snapshot);

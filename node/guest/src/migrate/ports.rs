@@ -22,6 +22,9 @@ const PAGE: u64 = ports::PAGE_BYTES as u64;
 /// Runs of at least this many bytes are written through the memory file.
 const FILLED_BYTES: usize = 64 << 10;
 
+/// How long the pause waits for the guest agent's response to a command in progress.
+const AGENT_TIMEOUT: Duration = Duration::from_millis(250);
+
 /// A guest's memory.
 pub struct MemoryPort(Arc<GuestRam>);
 
@@ -191,6 +194,8 @@ impl ports::Pausable for GuestPort {
     }
 
     fn pause(&self) -> Result<(), PortError> {
+        // The VM keeps running during this wait.
+        let _commands = (self.guest.agent()).and_then(|agent| agent.lock_commands(AGENT_TIMEOUT));
         let error = match self.guest.pause_unless_storage_hangs() {
             Ok(()) => return Ok(()),
             Err(error @ GuestError::StorageHangs { .. }) => return Err(error.coded().into()),

@@ -280,6 +280,14 @@ fn talos(input: &Input<'_>, contents: &mut Contents) {
     }
 }
 
+/// The SSH public keys in `texts`.
+///
+/// # Errors
+/// A line is no public key in OpenSSH's format.
+pub fn public_keys(texts: &[String]) -> Result<Vec<String>, SeedError> {
+    keys::read(texts)
+}
+
 /// The password as `/etc/shadow` has it: SHA-512 with 5000 rounds, which every image understands.
 fn hash(password: &str) -> Result<String, SeedError> {
     let failed = |error: &dyn std::fmt::Display| SeedError::Password(error.to_string());

@@ -185,7 +185,7 @@ fn outcome() -> impl TypedValueParser<Value = AuditOutcome> {
 }
 
 /// The first moment of a date or time, or the moment a span ago.
-fn parse_time(text: &str) -> Result<Time, String> {
+pub(in crate::cli) fn parse_time(text: &str) -> Result<Time, String> {
     let millis = match parse_span(text) {
         Some(seconds) => {
             let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();

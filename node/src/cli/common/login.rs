@@ -10,8 +10,9 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 
 use crate::foreground::terminal::RawTerminal;
 
-/// The most bytes of a password, and of a file that has one.
+/// The most bytes of a password.
 const MOST: u64 = 1024;
+const MAX_FILE_BYTES: u64 = 64 << 10;
 
 /// What a guest calls itself, and how its console is logged in to.
 #[derive(Args, Clone, Debug)]
@@ -66,14 +67,18 @@ impl Login {
 
     /// Reads the password, with `--password-file`.
     pub(crate) fn password_from_file(&self) -> Result<Option<String>, CodedError> {
-        match &self.password_file {
-            Some(path) if path == Path::new("-") => first_line(io::stdin().lock(), path).map(Some),
-            Some(path) => {
-                let file = File::open(path).map_err(|error| unreadable(path, &error))?;
-                first_line(file, path).map(Some)
-            }
-            None => Ok(None),
-        }
+        self.password_file.as_deref().map(read_password).transpose()
+    }
+}
+
+/// The first line of a file, or of stdin for `-`.
+pub(crate) fn read_password(path: &Path) -> Result<String, CodedError> {
+    match path == "-" {
+        true => first_line(io::stdin().lock(), path),
+        false => first_line(
+            File::open(path).map_err(|error| unreadable(path, &error))?,
+            path,
+        ),
     }
 }
 
@@ -85,17 +90,24 @@ fn unreadable(path: &Path, error: &dyn std::fmt::Display) -> CodedError {
 
 fn first_line(from: impl Read, path: &Path) -> Result<String, CodedError> {
     let mut bytes = Vec::new();
-    let read = from.take(MOST).read_to_end(&mut bytes);
-    read.map_err(|error| unreadable(path, &error))?;
-    let text = String::from_utf8(bytes).map_err(|_| unreadable(path, &"it is not text"))?;
+    let read = from.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes);
+    if read.map_err(|error| unreadable(path, &error))? as u64 > MAX_FILE_BYTES {
+        return Err(unreadable(path, &"it is larger than 64 KiB"));
+    }
+    let text =
+        godwit_system::encoding::decode(&bytes).map_err(|_| unreadable(path, &"it is not text"))?;
     match text.lines().next().unwrap_or_default() {
         "" => Err(unreadable(path, &"its first line is empty")),
+        line if line.len() as u64 > MOST => Err(unreadable(
+            path,
+            &"its first line is longer than 1,024 bytes",
+        )),
         line => Ok(line.into()),
     }
 }
 
 /// Asks twice, since nothing of it is shown.
-fn typed() -> Result<String, CodedError> {
+pub(crate) fn typed() -> Result<String, CodedError> {
     let usage = |text: &str| CodedError::new(ErrorCode::Usage, text);
     let failed = |error: io::Error| CodedError::from_error(ErrorCode::Other, &error);
     let terminal = RawTerminal::enter(&io::stdin()).map_err(failed)?;
@@ -161,7 +173,9 @@ mod tests {
     fn a_password_is_the_first_line_of_a_file() {
         let read = |text: &str| first_line(text.as_bytes(), Path::new("f"));
         assert_eq!(read("secret word\r\nmore").unwrap(), "secret word");
-        for text in ["", "\nsecret"] {
+        assert_eq!(read("\u{feff}secret").unwrap(), "secret");
+        assert!(read(&"a\n".repeat(40_000)).is_err());
+        for text in ["", "\nsecret", &"a".repeat(1025)] {
             let error = read(text).unwrap_err().to_string();
             assert!(error.contains("first line"), "{error}");
         }

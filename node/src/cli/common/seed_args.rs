@@ -97,7 +97,7 @@ fn read(path: &Path) -> Result<Vec<u8>, CodedError> {
 }
 
 /// A file without a key is usually the result of a failed download.
-fn keys(path: &Path) -> Result<String, CodedError> {
+pub(crate) fn keys(path: &Path) -> Result<String, CodedError> {
     let keys = text(path)?;
     let mut lines = keys.lines().map(str::trim);
     if lines.all(|line| line.is_empty() || line.starts_with('#')) {

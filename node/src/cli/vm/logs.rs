@@ -14,9 +14,9 @@ use crate::cli::common::session::{LOOK_EVERY, Session, print};
 /// After a part of this size, more output is probably waiting.
 const BACKLOG_BYTES: usize = 64 << 10;
 
-/// Show the last 256 KiB of a running VM's serial output
+/// Show the last 256 KiB of a VM's serial output
 ///
-/// The log begins again when the VM starts or migrates.
+/// The log begins again when the VM starts or migrates. For a VM that has stopped or crashed, it is that of its last run.
 #[derive(Args, Debug)]
 pub(super) struct Logs {
     #[command(flatten)]
@@ -24,6 +24,9 @@ pub(super) struct Logs {
     /// Keep showing new output until the VM stops, also through reboots and migrations
     #[arg(short, long)]
     follow: bool,
+    /// Show the log from before the VM's last start or migration, as after a crash and a restart
+    #[arg(long, conflicts_with = "follow")]
+    previous: bool,
     /// Keep control characters and escape sequences, with which the guest can control your terminal
     #[arg(long)]
     raw: bool,
@@ -32,7 +35,7 @@ pub(super) struct Logs {
 /// Removes control characters and escape sequences (ECMA-48, sections 5.3 to 5.6), which may span parts of the log. Output
 /// to a pipe is filtered too, because it often ends on a terminal.
 #[derive(Clone, Copy, Debug, Default)]
-enum Filter {
+pub(super) enum Filter {
     #[default]
     Text,
     Escape,
@@ -43,7 +46,13 @@ enum Filter {
 impl Logs {
     pub(super) fn run(&self, session: &Session) -> Result<(), CodedError> {
         let guest = self.guest.lookup(session, Purpose::Use)?;
-        let mut part = session.client.serial_log(&guest.id, None).wait()?;
+        let mut part = match self.previous {
+            true => session.client.previous_serial_log(&guest.id).wait()?,
+            false => session.client.serial_log(&guest.id, None).wait()?,
+        };
+        if let Some(ended) = part.ended {
+            session.say(&format!("this log ended at {}", ended.readable()));
+        }
         let mut filter = Filter::default();
         loop {
             let is_behind = part.text.len() >= BACKLOG_BYTES;
@@ -109,7 +118,14 @@ fn next_part(
 }
 
 impl Filter {
-    fn keeps(&mut self, next: char) -> bool {
+    /// `bytes` as text that cannot control a terminal.
+    pub(super) fn printable(bytes: &[u8]) -> String {
+        let (mut text, mut filter) = (String::from_utf8_lossy(bytes).into_owned(), Self::default());
+        text.retain(|next| filter.keeps(next));
+        text
+    }
+
+    pub(super) fn keeps(&mut self, next: char) -> bool {
         let is_text = matches!(self, Self::Text) && (next == '\t' || !next.is_control());
         *self = match (*self, next) {
             // A sequence that never ends must not hide the rest of the log.

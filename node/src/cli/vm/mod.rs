@@ -2,6 +2,7 @@
 
 mod backup_status;
 mod control;
+mod copy;
 mod create;
 mod delete;
 mod disk;
@@ -9,6 +10,7 @@ mod eject;
 mod explain;
 mod forward;
 mod from_image;
+mod guest_agent;
 mod hardware;
 mod import;
 mod iso;
@@ -22,6 +24,7 @@ mod nic;
 mod os;
 mod outcome;
 pub(super) mod receipt;
+mod rescue;
 mod resize;
 mod screen;
 pub(super) mod selection;
@@ -64,7 +67,7 @@ use self::set::Set;
 pub(in crate::cli) use self::snapshot::replace_disks;
 use self::ssh::Ssh;
 use self::standby::failover;
-use self::status::{place, port_conflicts, state};
+use self::status::{addresses, nic_addresses, place, port_conflicts, state};
 use self::stop::Stop;
 use crate::cli::common::console;
 use crate::cli::common::find::Purpose;
@@ -129,6 +132,8 @@ enum Command {
     Screen(Screen),
     Ssh(Ssh),
     Forward(Forward),
+    #[command(flatten)]
+    Access(guest_agent::AccessCommand),
     Migrate(Migrate),
     Forecast(Forecast),
     #[command(flatten)]
@@ -170,6 +175,7 @@ impl Vm {
                 let guest = guest.find(session, Purpose::Use)?;
                 console::attach(&session.client, &guest, channel)
             }
+            Command::Access(command) => command.run(session),
             Command::Logs(logs) => logs.run(session),
             Command::Screen(screen) => screen.run(session, &self.reach),
             Command::Ssh(ssh) => ssh.run(session, &self.reach),
@@ -189,9 +195,7 @@ impl Listed for Guest {
     ];
 
     fn row(&self) -> Vec<String> {
-        let nics = self.networks.iter();
-        let addresses = Vec::from_iter(nics.clone().filter_map(|nic| nic.address.as_deref()));
-        let macs: Vec<_> = nics.map(|nic| nic.mac.as_str()).collect();
+        let macs = Vec::from_iter(self.networks.iter().map(|nic| nic.mac.as_str()));
         vec![
             self.name.clone(),
             state(self),
@@ -200,7 +204,7 @@ impl Listed for Guest {
             bytes(self.memory_bytes),
             failover(self),
             age(self.created),
-            addresses.join(","),
+            addresses(self, None),
             macs.join(","),
         ]
     }
@@ -211,6 +215,7 @@ impl Listed for Guest {
         let row = |guest: &Self| {
             let mut row = guest.row();
             let reported = usage.as_ref().and_then(|usage| usage.guests.get(&guest.id));
+            row[7] = addresses(guest, reported);
             if reported.is_some_and(|usage| usage.outdated) {
                 row[1].push_str(", old version");
             }
@@ -242,10 +247,9 @@ fn facts(guest: &Guest, agent: &str) -> String {
     });
     let cards = guest.networks.iter();
     let cards = cards.map(|card| {
-        let address = match &card.address {
-            Some(address) => format!("{address}, {}", card.mac),
-            None => card.mac.clone(),
-        };
+        let mut address = nic_addresses(card, guest.usage.as_ref());
+        address.push(&card.mac);
+        let address = address.join(", ");
         let filters = [
             (card.anti_spoofing, ", anti-spoofing"),
             (card.host_isolation, ", host isolation"),

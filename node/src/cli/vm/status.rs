@@ -1,6 +1,6 @@
 //! Texts about a VM's state and its node.
 
-use godwit_proto::api::{Guest, Intent, StallReason};
+use godwit_proto::api::{Guest, GuestUsage, Intent, NetworkCard, StallReason};
 
 use super::hardware;
 use crate::cli::common::text::confirmed;
@@ -13,6 +13,11 @@ pub(super) fn state(guest: &Guest) -> String {
         None => guest.state.name(),
     };
     let state = confirmed(state, guest.unconfirmed_since);
+    let state = if guest.rescue {
+        format!("{state}, rescue")
+    } else {
+        state
+    };
     let target = guest.moving.as_ref().map(|moving| &moving.target);
     match guest.intent {
         Intent::Stopped if guest.node.is_some() => format!("{state}, stop requested"),
@@ -20,6 +25,28 @@ pub(super) fn state(guest: &Guest) -> String {
         _ if guest.moving.is_some() => format!("{state}, migrating"),
         _ => format!("{state}{}", hardware::status(guest)),
     }
+}
+
+/// The address that the cluster has assigned to a NIC, or those that its node has seen it use.
+pub(super) fn nic_addresses<'a>(
+    nic: &'a NetworkCard,
+    usage: Option<&'a GuestUsage>,
+) -> Vec<&'a str> {
+    let seen = usage.and_then(|usage| usage.addresses.get(&nic.mac));
+    nic.address
+        .iter()
+        .chain(seen.into_iter().flatten())
+        .map(String::as_str)
+        .collect()
+}
+
+/// The first address of each NIC.
+pub(super) fn addresses(guest: &Guest, usage: Option<&GuestUsage>) -> String {
+    let each = guest
+        .networks
+        .iter()
+        .filter_map(|nic| nic_addresses(nic, usage).first().copied());
+    Vec::from_iter(each).join(",")
 }
 
 pub(super) fn place(guest: &Guest) -> String {

@@ -104,6 +104,16 @@ fn requests() -> Vec<PeerRequest> {
         PeerRequest::KernelTunnel,
         PeerRequest::WasRecovered,
         PeerRequest::HostReport,
+        PeerRequest::AgentCommand(Box::new((guest, "{}".into()))),
+        PeerRequest::EndedSerialLog(guest),
+        PeerRequest::StoredHistory(Box::new(godwit_proto::peer::HistoryRequest::Record(vec![
+            godwit_proto::peer::Measurement {
+                series: godwit_proto::peer::SeriesId::Guest(guest),
+                age_ms: 1,
+                length_ms: 2,
+                values: [3, 4, 5, 6, 7, 8, 9],
+            },
+        ]))),
         PeerRequest::ImageBytes(vec![godwit_proto::id::VolumeId::from_bytes([6; 16])]),
         PeerRequest::AwaitMemory(Box::new(godwit_proto::cluster::MemoryCopy {
             guest: godwit_proto::id::GuestId::from_bytes([3; 16]),
@@ -198,6 +208,9 @@ fn request_name(request: &PeerRequest) -> &'static str {
         PeerRequest::Restart => "restart",
         PeerRequest::HostReport => "host-report",
         PeerRequest::ImageBytes(_) => "image-bytes",
+        PeerRequest::AgentCommand(_) => "agent-command",
+        PeerRequest::EndedSerialLog(_) => "ended-serial-log",
+        PeerRequest::StoredHistory(_) => "stored-history",
         PeerRequest::AwaitMemory(_) => "await-memory",
         PeerRequest::Data(data) if matches!(**data, DataRequest::Audit(_)) => "audit",
         PeerRequest::Data(data) if matches!(**data, DataRequest::Clone(_)) => "clone",

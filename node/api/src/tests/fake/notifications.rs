@@ -17,6 +17,15 @@ impl Notifications for Fake {
         })
     }
 
+    fn unseal_receiver(
+        &self,
+        receiver: Receiver,
+    ) -> BoxFuture<'_, Result<CreateReceiver, CodedError>> {
+        let (name, kind) = (receiver.meta.name, receiver.endpoint.kind);
+        let settings = serde_json::json!({"name": name, "type": kind, "url": "https://a.test/", "token": "secret"});
+        Box::pin(async { Ok(serde_json::from_value(settings).unwrap()) })
+    }
+
     fn test_receiver(&self, _: Receiver) -> BoxFuture<'_, Result<Notification, CodedError>> {
         let state = self.state();
         let message = notification(&state, "a", state.now(), &Batch::default());

@@ -18,6 +18,7 @@ use godwit_proto::id::{
 use godwit_proto::peer::{
     CloneRequest, CloneStep, DataRequest, JoinRequest, NewVolume, Peer, StandbyQuery, VolumeSource,
 };
+use godwit_proto::peer::{HistoryRequest, SeriesId};
 use godwit_proto::process::ConsoleKind;
 use godwit_proto::raft::{
     AppendRequest, FetchRequest, LogId, RaftCall, RaftRequest, SnapshotPiece, StoredMembership,
@@ -261,6 +262,10 @@ const TABLE: [(&str, &str); 61] = [
     ("end-guest", "+++mm-nd"),
     ("reset-guest", "+++mm-nd"),
     ("serial-log", "+++mm-nd"),
+    ("ended-serial-log", "+++mm-nd"),
+    ("agent-command", "+++mm-nd"),
+    ("history record", "+++mm-n+"),
+    ("history merge", "+++mm-nd"),
     ("read-image", "+++mm-n+"),
     ("read-volume", "+++mm-nd"),
     ("read-disk-lease", "+++mm-nd"),
@@ -404,6 +409,15 @@ fn request(
         "guest-usage" => PeerRequest::GuestUsage { guest },
         "node-usage" => PeerRequest::NodeUsage,
         "history" => PeerRequest::History { guest: None },
+        "history record" => {
+            PeerRequest::StoredHistory(Box::new(HistoryRequest::Record(Vec::new())))
+        }
+        "history merge" => {
+            let merge = HistoryRequest::Merge(SeriesId::Guest(guest), Vec::new());
+            PeerRequest::StoredHistory(Box::new(merge))
+        }
+        "ended-serial-log" => PeerRequest::EndedSerialLog(guest),
+        "agent-command" => PeerRequest::AgentCommand(Box::new((guest, "{}".into()))),
         "restart" => PeerRequest::Restart,
         "host-report" => PeerRequest::HostReport,
         "image-bytes" => PeerRequest::ImageBytes(Vec::new()),

@@ -1,4 +1,4 @@
-//! Samples the load of this node and its VMs, for rebalancing and for charts. It is kept only in memory.
+//! Samples the load of this node and its VMs, for rebalancing and for charts. The last hour is kept in memory, and [`crate::history`] stores the rest.
 
 mod series;
 
@@ -6,14 +6,16 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use godwit_proto::api::{History, HostLoad, LoadSample};
-use godwit_proto::id::GuestId;
+use godwit_proto::api::{History, HostLoad, LoadSample, PoolRoom};
+use godwit_proto::id::{GuestId, NodeId, PoolId, Timestamp};
+use godwit_proto::peer::{Measurement, SeriesId};
 use godwit_raft::Replica;
 
 use self::series::{Sample, Series};
 use crate::host::clock::{boot_time, now_millis};
 use crate::host::poll::next_poll;
 use crate::host::{counters, resources};
+use crate::storage::pools::Pools;
 use crate::threads::locked;
 use crate::vms::processes::Guests;
 use crate::vms::processes::usage::Usage;
@@ -26,6 +28,8 @@ pub(crate) struct LoadHistory(Mutex<Inner>);
 struct Inner {
     node: Series,
     guests: BTreeMap<GuestId, Series>,
+    /// The first two values of a sample are the used bytes and the size.
+    pools: BTreeMap<PoolId, Series>,
     last: Option<Reading>,
 }
 
@@ -48,7 +52,12 @@ struct GuestReading {
 
 impl LoadHistory {
     /// Never returns.
-    pub(crate) async fn run(self: Arc<Self>, guests: Arc<Guests>, replica: Replica) {
+    pub(crate) async fn run(
+        self: Arc<Self>,
+        guests: Arc<Guests>,
+        pools: Arc<Pools>,
+        replica: Replica,
+    ) {
         loop {
             next_poll(Duration::from_secs(1)).await;
             let due = interval(replica.with_state(|state| state.settings().rebalance.window_s))
@@ -65,7 +74,7 @@ impl LoadHistory {
             if let Ok(Some(reading)) =
                 tokio::task::spawn_blocking(move || Reading::take(&guests)).await
             {
-                self.lock().add(reading);
+                self.lock().add(reading, &pools.capacities());
             }
         }
     }
@@ -76,7 +85,60 @@ impl LoadHistory {
         let series = guest.map_or(Some(&inner.node), |guest| inner.guests.get(&guest));
         History {
             samples: series.map(Series::points).unwrap_or_default(),
+            ..History::default()
         }
+    }
+
+    /// What has samples on node `me`.
+    pub(crate) fn series(&self, me: NodeId) -> Vec<SeriesId> {
+        let inner = self.lock();
+        let guests = inner.guests.keys().map(|id| SeriesId::Guest(*id));
+        let pools = inner.pools.keys().map(|id| SeriesId::Pool(*id, me));
+        guests.chain(pools).chain([SeriesId::Node(me)]).collect()
+    }
+
+    /// The samples of some series that have ended `after` a time, each with its end. Times are of `CLOCK_BOOTTIME`.
+    pub(crate) fn measurements(
+        &self,
+        series: &[SeriesId],
+        after: Duration,
+        now: Duration,
+    ) -> Vec<(Duration, Measurement)> {
+        let inner = self.lock();
+        let millis = |time: Duration| u32::try_from(time.as_millis()).unwrap_or(u32::MAX);
+        let each = series.iter().flat_map(|&series| {
+            let samples = match series {
+                SeriesId::Guest(id) => inner.guests.get(&id),
+                SeriesId::Node(_) => Some(&inner.node),
+                SeriesId::Pool(id, _) => inner.pools.get(&id),
+            };
+            samples
+                .into_iter()
+                .flat_map(move |all| all.after(after))
+                .map(move |sample| {
+                    let measurement = Measurement {
+                        series,
+                        age_ms: millis(now.saturating_sub(sample.ended)),
+                        length_ms: millis(sample.ended - sample.began),
+                        values: sample.shown.values(),
+                    };
+                    (sample.ended, measurement)
+                })
+        });
+        each.collect()
+    }
+
+    /// When each pool that has grown will be full.
+    pub(crate) fn pools_full_at(&self) -> BTreeMap<PoolId, Timestamp> {
+        let inner = self.lock();
+        let each = inner.pools.iter().filter_map(|(id, series)| {
+            let left = u64::try_from(series.time_until_full()?.as_millis()).ok()?;
+            Some((
+                *id,
+                Timestamp::from_millis(now_millis().as_millis().checked_add(left)?),
+            ))
+        });
+        each.collect()
     }
 
     /// The load during the last `window_s`; `None` without recent samples.
@@ -113,6 +175,8 @@ fn interval(window_s: u32) -> Duration {
 
 impl Reading {
     fn take(guests: &Guests) -> Option<Self> {
+        // Their sockets queue only a few messages.
+        drop(guests.bridged_addresses());
         let guests = guests.running().into_iter().filter_map(|process| {
             let (run, wait) = counters::vcpu_times(process.pid)?;
             Some((
@@ -139,10 +203,28 @@ impl Reading {
 }
 
 impl Inner {
-    fn add(&mut self, now: Reading) {
+    fn add(&mut self, now: Reading, pools: &[PoolRoom]) {
         if let Some(before) = self.last.take() {
             self.add_interval(&before, &now);
+            for pool in pools.iter().filter(|pool| pool.total_bytes > 0) {
+                let Ok(id) = pool.pool.parse() else { continue };
+                let (used, total) = (
+                    pool.total_bytes.saturating_sub(pool.free_bytes),
+                    pool.total_bytes,
+                );
+                self.pools.entry(id).or_default().push(Sample {
+                    began: before.at,
+                    ended: now.at,
+                    shown: LoadSample::from_values(
+                        now_millis().into(),
+                        [used, total, 0, 0, 0, 0, 0],
+                    ),
+                    run: 0,
+                    memory_stall: 0,
+                });
+            }
         }
+        self.pools.retain(|_, series| series.trim(now.at));
         self.node.trim(now.at);
         self.guests.retain(|_, series| series.trim(now.at));
         self.last = Some(now);

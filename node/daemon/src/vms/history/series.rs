@@ -6,6 +6,8 @@ use std::time::Duration;
 use godwit_proto::api::{GuestLoad, LoadSample};
 
 const KEPT: Duration = Duration::from_hours(1);
+/// A pool that would last longer than this gets no estimate.
+const MAX_ESTIMATE: Duration = Duration::from_hours(365 * 24);
 /// The most samples in a response.
 const MAX_POINTS: usize = 360;
 
@@ -37,6 +39,34 @@ impl Series {
             .is_some()
         {}
         !self.0.is_empty()
+    }
+
+    /// The samples that have ended after a time.
+    pub(super) fn after(&self, time: Duration) -> impl Iterator<Item = &Sample> {
+        self.0
+            .range(self.0.partition_point(|sample| sample.ended <= time)..)
+    }
+
+    /// For a pool: the time that is left at its rate of growth, by least squares. `None` unless it has grown for three samples.
+    pub(super) fn time_until_full(&self) -> Option<Duration> {
+        let last = self.0.back().filter(|_| self.0.len() >= 3)?;
+        let [used, total, ..] = last.shown.values();
+        let points = self.0.iter().map(|one| {
+            let age = (last.ended - one.ended).as_secs_f64();
+            (-age, one.shown.values()[0] as f64 - used as f64)
+        });
+        let mean = points.clone().map(|(time, _)| time).sum::<f64>() / self.0.len() as f64;
+        let (covariance, variance) =
+            points.fold((0.0, 0.0), |(covariance, variance), (time, bytes)| {
+                (
+                    covariance + (time - mean) * bytes,
+                    variance + (time - mean).powi(2),
+                )
+            });
+        let seconds = (total - used) as f64 * variance / covariance;
+        Duration::try_from_secs_f64(seconds)
+            .ok()
+            .filter(|left| covariance > 0.0 && *left < MAX_ESTIMATE)
     }
 
     /// The samples, merged so that there are at most [`MAX_POINTS`].
@@ -161,6 +191,17 @@ mod tests {
         let load = returned.window(s(99), s(30)).unwrap().guest_load(0);
         assert!(!load.is_complete && load.sustained >= 196, "{load:?}");
         assert!(returned.window(s(101), s(30)).is_none());
+    }
+
+    #[test]
+    fn only_a_pool_that_grows_has_a_time_at_which_it_is_full() {
+        // The first value is what is used, and the second, 100, is the size.
+        let left = |used: fn(u64) -> u64| series(1..=30, used).time_until_full();
+        assert_eq!(
+            left(|at| 2 * at).map(|left| left.as_secs_f64().round()),
+            Some(20.0)
+        );
+        assert_eq!([left(|_| 95), left(|at| 99 - at)], [None; 2]);
     }
 
     #[test]

@@ -34,6 +34,7 @@ pub(super) struct Firewall {
     /// Locked from before the state is read until a policy is applied, so that none replaces a newer one.
     taps: Mutex<Taps>,
     revision: watch::Sender<Revision>,
+    pub(super) addresses: super::bridged_addresses::BridgedAddresses,
 }
 
 #[derive(Default)]

@@ -2,10 +2,12 @@
 //! the daemon. The processes outlive the daemon, and the next daemon finds them again.
 
 mod adopt;
+mod bridged_addresses;
 mod control_group;
 pub(crate) mod controls;
 mod disk_faults;
 mod end;
+pub(crate) mod ended_logs;
 mod execute;
 pub(crate) mod firewall;
 mod force_off;
@@ -288,6 +290,7 @@ impl Guests {
             swap: self.swap.clone(),
             readings: self.readings.clone(),
             changes: self.change_records(),
+            ended_logs: self.ended_logs(),
             dir: dir.clone(),
             shared: shared.clone(),
             orders,
@@ -341,7 +344,7 @@ impl Guests {
         for ProcessKey(guest, epoch) in processes {
             let wanted = desired.guests.iter().find(|wanted| wanted.id == guest);
             if let Some(wanted) = wanted {
-                net::replug(guest, epoch, &wanted.machine);
+                net::replug(guest, epoch, &wanted.machine, &self.firewall);
             }
         }
     }

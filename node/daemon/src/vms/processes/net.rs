@@ -101,8 +101,10 @@ pub(super) fn plug(
 }
 
 /// Puts the taps of a guest's process, which were created for `epoch`, back on bridges that were created again.
-pub(super) fn replug(guest: GuestId, epoch: Epoch, machine: &GuestMachine) {
+pub(super) fn replug(guest: GuestId, epoch: Epoch, machine: &GuestMachine, firewall: &Firewall) {
     for (spec, net) in specs(guest, epoch, machine).iter().zip(&machine.nets) {
+        // For the taps of an earlier daemon.
+        firewall.addresses.watch(guest, &spec.tap, net);
         match replug_tap(&spec.tap, &net.bridge) {
             Ok(true) => {
                 tracing::info!(
@@ -152,6 +154,8 @@ pub(super) fn make_queues(
         CodedError::new(ErrorCode::Tap, format!("NIC {}: {error}", spec.id))
     })?;
     filter(&spec.tap, net, all)?;
+    owner.firewall.addresses.update();
+    owner.firewall.addresses.watch(owner.guest, &spec.tap, net);
     if owner.restrict(&spec.tap, net)? {
         queues.iter().for_each(discard_frames);
     }

@@ -51,8 +51,15 @@ impl Guests {
             text: String::from_utf8_lossy(&bytes).into_owned(),
             epoch,
             offset,
+            ended: None,
         })
     }
+}
+
+/// The end of the log of the process at `dir`, and the offset after it.
+pub(super) fn tail(dir: &Path) -> Option<(String, u64)> {
+    let (bytes, offset) = read(dir, None, MAX_PART_BYTES).ok()?;
+    Some((String::from_utf8_lossy(&bytes).into_owned(), offset))
 }
 
 /// Starts the log of the process at `dir` again if it is long, and keeps the old content as the previous part. So a

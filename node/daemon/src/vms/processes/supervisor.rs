@@ -97,6 +97,7 @@ pub(super) struct GuestSupervisor {
     pub(super) swap: super::swap::Swap,
     pub(super) readings: Arc<Readings>,
     pub(super) changes: crate::jobs::changes::ChangeRecords,
+    pub(super) ended_logs: super::ended_logs::EndedLogs,
     pub(super) dir: PathBuf,
     pub(super) shared: Arc<Shared>,
     pub(super) orders: Orders,
@@ -128,6 +129,10 @@ impl GuestSupervisor {
                 tracing::error!(%error, dir = %self.dir.display(), "a VM process tried to escape its jail and was killed");
                 end = End::Failed(error);
             }
+            // A client that learns of the end may ask for the log immediately.
+            if let Some(super::ProcessKey(guest, epoch)) = super::ProcessKey::parse(&self.dir) {
+                self.ended_logs.keep(&self.dir, guest, epoch);
+            }
             self.shared.update(|known| {
                 end::keep_if_powered_off(&self.dir, &mut known.found);
                 known.found.doing = Doing::Ended(end);
@@ -154,6 +159,7 @@ impl GuestSupervisor {
         }
         if let Some(super::ProcessKey(guest, epoch)) = super::ProcessKey::parse(&self.dir) {
             self.changes.keep(&self.dir, guest, epoch);
+            self.ended_logs.keep(&self.dir, guest, epoch);
         }
         if let Err(error) = fs::remove_dir_all(&self.dir) {
             tracing::warn!(%error, dir = %self.dir.display(), "cannot remove the directory of an exited VM process");

@@ -1,5 +1,6 @@
 //! Captures the VM for snapshots and backups, records its writes for the next backup, and talks to its guest agent.
 
+use std::cell::Cell;
 use std::fs::File;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -7,6 +8,7 @@ use std::time::{Duration, Instant};
 use godwit_proto::api::{Consistency, GuestAgent};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::guest::GuestSpec;
+use godwit_proto::process::AgentReply;
 use godwit_system::write_behind::WriteBehind;
 use godwit_vmm::guest::{AgentChannel, DiskContent, Guest, PointInTime};
 
@@ -21,6 +23,8 @@ use crate::locked;
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a capture or a reply of the guest agent waits for the standby. The end of the VM may wait as long.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
+/// After a pause this long, a command no longer waits for the guest agent.
+const MAX_PAUSE: Duration = Duration::from_secs(1);
 
 /// What captures need besides the VM.
 #[derive(Default)]
@@ -211,6 +215,39 @@ impl GuestSlot {
         };
         let described = Agent::describe(guest.agent());
         wait_released(&guest).map(|()| described)
+    }
+
+    /// Passes an administrator's command to the guest agent.
+    pub(super) fn agent_command(&self, command: &str) -> AgentReply {
+        let (Ok(guest), Ok(_agent)) = (self.lease(), self.captures.agent.try_lock()) else {
+            return AgentReply::NotSent;
+        };
+        let Some(channel) = guest.agent() else {
+            return AgentReply::Absent;
+        };
+        let Some(commands) = channel.lock_commands(Duration::ZERO) else {
+            return AgentReply::NotSent;
+        };
+        // A checkpoint or a snapshot pauses the VM only for a moment.
+        let ran = Cell::new(guest.is_running().then(Instant::now));
+        let is_present = || {
+            ran.update(|at| {
+                at.map(|at| {
+                    if guest.is_running() {
+                        Instant::now()
+                    } else {
+                        at
+                    }
+                })
+            });
+            !*self.ending.borrow() && ran.get().is_some_and(|at| at.elapsed() < MAX_PAUSE)
+        };
+        let reply = Agent::relay(channel, command, &is_present);
+        drop(commands);
+        match reply {
+            AgentReply::Returned(_) if wait_released(&guest).is_err() => AgentReply::Lost,
+            reply => reply,
+        }
     }
 
     /// Sets the file in which the VM's writes are recorded once it can write no more.

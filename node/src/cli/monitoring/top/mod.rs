@@ -1,5 +1,6 @@
 //! `godwit top`: what nodes and guests use, as it changes.
 
+mod past;
 mod rows;
 mod screen;
 
@@ -11,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use godwit_client::{Client, is_transient};
-use godwit_proto::api::{Guest, Node, Usage};
+use godwit_proto::api::{Guest, Node, Time, Usage};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_system::signals::Signals;
 use godwit_system::wait::{self, Watched};
@@ -35,7 +36,7 @@ directions combined; -o json reports each direction separately.
 On a terminal, the tables refresh continuously. Press q to quit, or p, m, d, n or a
 to sort by CPU, memory, disk, network or name.";
 
-/// Show CPU, memory, disk and network usage of nodes and VMs
+/// Show CPU, memory, disk and network usage of nodes and VMs, now or at an earlier time
 #[derive(Args, Debug)]
 #[command(after_help = KEYS)]
 pub(crate) struct Top {
@@ -53,11 +54,16 @@ pub(crate) struct Top {
     /// Show only VMs
     #[arg(long)]
     guests: bool,
+    #[command(flatten)]
+    past: past::Past,
 }
 
 impl Top {
     pub(crate) fn execute(&self) -> ExitCode {
         self.reach.run(|session| {
+            if let Some((from, to)) = self.past.range() {
+                return self.print_past(session, from, to);
+            }
             let is_watched =
                 !self.once && session.output.is_for_people() && io::stdout().is_terminal();
             let cluster = session.fetch(session.client.cluster_status())?;
@@ -74,6 +80,26 @@ impl Top {
         match session.output.is_for_people() {
             true => print(&rows.tables()),
             false => session.print(&rows),
+        }
+    }
+
+    fn print_past(&self, session: &Session, from: Time, to: Time) -> Result<(), CodedError> {
+        let mut summary = session.fetch(session.client.load_summary(from, to))?;
+        for (all, is_hidden) in [
+            (&mut summary.nodes, self.guests),
+            (&mut summary.guests, self.nodes),
+        ] {
+            all.retain(|_| !is_hidden);
+            past::sort(all, self.sort);
+        }
+        if summary.incomplete {
+            session
+                .output
+                .warn("samples may be missing, because nodes that store them did not respond");
+        }
+        match session.output.is_for_people() {
+            true => print(&past::tables(&summary)),
+            false => session.print(&summary),
         }
     }
 

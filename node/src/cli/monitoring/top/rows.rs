@@ -14,6 +14,7 @@ use crate::cli::common::table::Table;
 pub(super) enum SortBy {
     /// Highest CPU usage first
     #[default]
+    #[value(name = "cpu", alias = "processor")]
     Processor,
     /// Highest memory usage first
     Memory,

@@ -19,6 +19,15 @@ fn transports() -> Desired {
     }
 }
 
+fn guest_in_rescue() -> Guest {
+    let mut guest = guest_with_fields();
+    guest.controls.rescue = Some(Box::new(godwit_proto::cluster::Rescue {
+        original: guest.template.clone(),
+        temporary: Some(VOLUME),
+    }));
+    guest
+}
+
 pub(super) fn records() -> Vec<Sample> {
     let settings = Settings {
         reserve_failover_capacity: true,
@@ -26,6 +35,14 @@ pub(super) fn records() -> Vec<Sample> {
     };
     vec![
         record("guest-with-fields", guest_with_fields()),
+        record("guest-in-rescue", guest_in_rescue()),
+        record(
+            "resource-command-change-network",
+            ResourceCommand::ChangeNetwork(
+                NetworkId::from_bytes([4; 16]),
+                Box::new(("br1".into(), Some(20))),
+            ),
+        ),
         record("guest-with-nic-filter", guest_with_nic_filter()),
         record("heartbeat-answer-with-nic-filter", answer_with_nic_filter()),
         record("guest-with-queues", guest_with_queues()),

@@ -179,6 +179,11 @@ fn controls() -> Vec<GuestControl> {
         GuestControl::UseVolume(NODE, Epoch::new(8), VOLUME),
         GuestControl::Park(NODE),
         GuestControl::Describe(Box::new(details())),
+        GuestControl::Rescue(Some(Box::new(godwit_proto::cluster::RescueBoot {
+            volume: VOLUME,
+            is_temporary: true,
+            firmware: godwit_proto::api::RescueFirmware::Bios,
+        }))),
     ]
 }
 
@@ -197,5 +202,6 @@ fn name(control: &GuestControl) -> &'static str {
         GuestControl::Park(_) => "park",
         GuestControl::Standby(_) => "standby",
         GuestControl::Describe(_) => "describe",
+        GuestControl::Rescue(_) => "rescue",
     }
 }

@@ -70,6 +70,27 @@ pub(super) fn records() -> Vec<Sample> {
             ),
         ),
         record(
+            "notify-report-pool-full-at",
+            NotifyCommand::Report(
+                NODE,
+                vec![HostFinding::PoolFullAt(POOL, Timestamp::from_millis(7))],
+            ),
+        ),
+        record(
+            "notify-change",
+            NotifyCommand::Change(
+                id,
+                Box::new((
+                    [1; 32],
+                    SealedEndpoint {
+                        kind: godwit_proto::api::ReceiverType::Ntfy,
+                        key_digest: [2; 32],
+                        ciphertext: vec![3, 4],
+                    },
+                )),
+            ),
+        ),
+        record(
             "node-with-findings",
             Node {
                 findings,

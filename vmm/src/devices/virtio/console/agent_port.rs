@@ -3,8 +3,8 @@
 use std::collections::VecDeque;
 use std::io;
 use std::ops::ControlFlow;
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
-use std::time::Instant;
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
 use godwit_proto::record::Record;
 use godwit_proto::state::console::AgentPortState;
@@ -31,7 +31,9 @@ const QUEUE_SIZES: [u16; 4] = [128, 128, 32, 32];
 /// The offset of `max_nr_ports` in the configuration space.
 const PORTS_OFFSET: u64 = 4;
 /// Output beyond this is dropped until the rest is read.
-const MAX_OUTPUT_BYTES: usize = 1 << 20;
+const MAX_OUTPUT_BYTES: usize = 8 << 20;
+/// Marks where output was dropped. JSON never contains it, so the damaged response is rejected.
+const GAP: u8 = 0;
 const MAX_PENDING: usize = 8;
 const CONTROL: u64 = 16;
 
@@ -53,6 +55,7 @@ pub struct AgentChannel {
     inbox: Arc<Inbox>,
     state: Mutex<State>,
     arrived: Condvar,
+    command: Mutex<()>,
 }
 
 impl AgentChannel {
@@ -60,6 +63,20 @@ impl AgentChannel {
     #[must_use]
     pub fn is_open(&self) -> bool {
         locked(&self.state).is_open
+    }
+
+    /// Excludes other holders, unless one outlasts `timeout`. It is held from a command to its response, and by a migration
+    /// while it pauses the VM, because a response is not part of the device's state.
+    #[must_use]
+    pub fn lock_commands(&self, timeout: Duration) -> Option<MutexGuard<'_, ()>> {
+        let deadline = Instant::now() + timeout;
+        loop {
+            match self.command.try_lock() {
+                Ok(guard) => return Some(guard),
+                Err(_) if Instant::now() >= deadline => return None,
+                Err(_) => std::thread::sleep(Duration::from_micros(100)),
+            }
+        }
     }
 
     /// Queues bytes for the guest, even while it is paused. Returns false, and queues nothing, if too many are waiting.
@@ -86,7 +103,11 @@ struct Output(Arc<AgentChannel>);
 impl Sink for Output {
     fn write(&mut self, bytes: &[u8]) {
         let output = &mut locked(&self.0.state).output;
-        output.extend(bytes.iter().take(MAX_OUTPUT_BYTES - output.len()));
+        let free = MAX_OUTPUT_BYTES - output.len();
+        output.extend_from_slice(&bytes[..bytes.len().min(free)]);
+        if bytes.len() > free {
+            output[MAX_OUTPUT_BYTES - 1] = GAP;
+        }
         self.0.arrived.notify_all();
     }
 }
@@ -103,6 +124,7 @@ impl AgentPort {
             inbox: Arc::new(Inbox::new()?),
             state: Mutex::default(),
             arrived: Condvar::new(),
+            command: Mutex::default(),
         });
         Ok((
             Self {

@@ -1,11 +1,16 @@
 //! Talks to `qemu-guest-agent` (BAK-09). The guest may respond with anything, or not at all.
 
+mod lines;
+mod relay;
+
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use godwit_proto::api::{GuestAgent, GuestInterface};
 use godwit_vmm::guest::AgentChannel;
 use serde_json::{Value, json};
+
+use self::lines::Lines;
 
 /// How long an agent may take for a request that does no I/O.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(if cfg!(test) { 300 } else { 3000 });
@@ -14,7 +19,8 @@ const FREEZE_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// Resets the agent's parser, and precedes its response to `guest-sync-delimited`. JSON never contains it.
 const DELIMITER: u8 = 0xff;
-const MAX_RESPONSE_BYTES: usize = 1 << 20;
+/// How often a wait for a response checks whether the VM has left.
+const PRESENCE_INTERVAL: Duration = Duration::from_millis(50);
 /// The most interfaces, addresses of each, and characters of a text that are passed on.
 const MAX_ITEMS: usize = 64;
 /// Precedes the text of an error response.
@@ -64,7 +70,7 @@ impl Channel for AgentChannel {
 /// A conversation with the agent. There must be only one at a time.
 pub(super) struct Agent<'a, C> {
     channel: &'a C,
-    unread: Vec<u8>,
+    lines: Lines,
 }
 
 impl<'a, C: Channel> Agent<'a, C> {
@@ -75,14 +81,18 @@ impl<'a, C: Channel> Agent<'a, C> {
         if !channel.is_open() {
             return Err("qemu-guest-agent is not running in the VM".into());
         }
+        Self::synchronize(channel, &|| true)
+    }
+
+    fn synchronize(channel: &'a C, is_present: &dyn Fn() -> bool) -> Result<Self, String> {
         let mut agent = Self {
             channel,
-            unread: Vec::new(),
+            lines: Lines::default(),
         };
         let id = u32::from_le_bytes(godwit_system::random::bytes().map_err(|error| error.message)?);
         agent.send(&json!({"execute": "guest-sync-delimited", "arguments": {"id": id}}))?;
         let deadline = Instant::now() + QUERY_TIMEOUT;
-        while agent.receive(deadline)?["return"] != id {}
+        while agent.receive_while(deadline, is_present)?["return"] != id {}
         Ok(agent)
     }
 
@@ -143,7 +153,7 @@ impl<'a, C: Channel> Agent<'a, C> {
             // The power button is pressed too.
             let _ = Agent {
                 channel,
-                unread: Vec::new(),
+                lines: Lines::default(),
             }
             .send(&json!({"execute": "guest-shutdown"}));
         }
@@ -195,15 +205,11 @@ impl<'a, C: Channel> Agent<'a, C> {
         self.send(&json!({"execute": command}))?;
         let deadline = Instant::now() + timeout;
         loop {
-            let mut response = self.receive(deadline)?;
-            // The delimiter itself causes this error.
-            let is_parse_error = response["error"]["desc"]
-                .as_str()
-                .is_some_and(|text| text.starts_with("JSON parse error"));
-            let is_null = response.is_null();
+            let mut response = self.receive_while(deadline, &|| true)?;
+            let is_noise = is_noise(&response);
             match response.get_mut("return") {
                 Some(value) => return Ok(value.take()),
-                None if is_parse_error || is_null => {}
+                None if is_noise => {}
                 None => {
                     return Err(format!(
                         "{REJECTED}: {}",
@@ -225,24 +231,34 @@ impl<'a, C: Channel> Agent<'a, C> {
     }
 
     /// The next line, or null if it is not a JSON object.
-    fn receive(&mut self, deadline: Instant) -> Result<Value, String> {
-        while Instant::now() < deadline && self.unread.len() <= MAX_RESPONSE_BYTES {
-            let Some(end) = self.unread.iter().position(|byte| *byte == b'\n') else {
-                self.unread.extend(self.channel.receive(deadline));
-                continue;
-            };
-            let line: Vec<u8> = self.unread.drain(..=end).collect();
-            let text = line
-                .rsplit(|byte| *byte == DELIMITER)
-                .next()
-                .unwrap_or_default();
-            return Ok(serde_json::from_slice(text)
-                .ok()
-                .filter(Value::is_object)
-                .unwrap_or_default());
+    fn receive_while(
+        &mut self,
+        deadline: Instant,
+        is_present: &dyn Fn() -> bool,
+    ) -> Result<Value, String> {
+        while Instant::now() < deadline {
+            if let Some(line) = self.lines.pop() {
+                let parsed = serde_json::from_slice(&line).ok();
+                return Ok(parsed.filter(Value::is_object).unwrap_or_default());
+            }
+            // Checked first, so that what the VM has sent before it left is still read.
+            let was_present = is_present();
+            let bytes = self
+                .channel
+                .receive(deadline.min(Instant::now() + PRESENCE_INTERVAL));
+            if bytes.is_empty() && !was_present {
+                break;
+            }
+            self.lines.extend(&bytes);
         }
         Err("the guest agent did not respond in time".into())
     }
+}
+
+/// Whether a line is no response. The delimiter itself causes a parse error.
+fn is_noise(line: &Value) -> bool {
+    let error = line["error"]["desc"].as_str();
+    line.is_null() || error.is_some_and(|text| text.starts_with("JSON parse error"))
 }
 
 fn items(list: &Value) -> impl Iterator<Item = &Value> {
@@ -250,10 +266,14 @@ fn items(list: &Value) -> impl Iterator<Item = &Value> {
 }
 
 fn printable(text: &Value) -> String {
+    printable_text(text, MAX_ITEMS * 2)
+}
+
+fn printable_text(text: &Value, max_characters: usize) -> String {
     let characters = text.as_str().unwrap_or_default().chars();
     characters
         .filter(|c| *c == ' ' || c.is_ascii_graphic())
-        .take(MAX_ITEMS * 2)
+        .take(max_characters)
         .collect()
 }
 

@@ -1,0 +1,236 @@
+//! A year of the load of nodes and VMs, and of the space of pools (`docs/spec/history.md`).
+//!
+//! ```text
+//! a VM's node -- Record --> its two keepers, wherever the VM runs
+//! the API's node -- Read --> all keepers, and merges their points
+//! a keeper -- Merge --> the keepers of its files, when the nodes have changed
+//! ```
+
+mod file;
+mod keepers;
+mod maintenance;
+mod sender;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use godwit_api::StoredHistory;
+use godwit_peers::peers::Peers;
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::id::NodeId;
+use godwit_proto::peer::{
+    HistoryPoint, HistoryQuery, HistoryRequest, Measurement, PeerRequest, PeerResponse, SeriesId,
+};
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
+
+use self::file::SeriesFile;
+use self::keepers::{COPIES, Keepers};
+use crate::consensus::cluster_log::ClusterLog;
+use crate::host::clock::now_millis;
+use crate::rpc::peer::{ask, parse_document, peer_of};
+use crate::threads::run_blocking;
+
+/// How long a node may take for a request, its disk included.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a read waits for one last node, whose series all have another copy.
+const LAST_NODE_TIMEOUT: Duration = Duration::from_millis(500);
+/// Older measurements could overwrite newer ones in the finest tier.
+const MAX_AGE_MS: u32 = 3_700_000;
+const MAX_LENGTH_MS: u32 = 600_000;
+
+type Points = BTreeMap<String, Vec<HistoryPoint>>;
+
+/// This node's part of the stored history, and its access to the rest.
+pub(crate) struct Archive {
+    me: NodeId,
+    dir: PathBuf,
+    log: Arc<ClusterLog>,
+    peers: Peers,
+    /// Held by the thread that uses the files, so that a hanging disk blocks only one.
+    disk: Arc<Semaphore>,
+}
+
+impl Archive {
+    pub(crate) fn new(me: NodeId, dir: PathBuf, log: Arc<ClusterLog>, peers: Peers) -> Arc<Self> {
+        let disk = Arc::new(Semaphore::new(1));
+        Arc::new(Self {
+            me,
+            dir,
+            log,
+            peers,
+            disk,
+        })
+    }
+
+    /// Responds to a member, or to this node itself.
+    pub(crate) async fn respond(
+        &self,
+        from: NodeId,
+        request: HistoryRequest,
+    ) -> Result<PeerResponse, CodedError> {
+        let now_ms = now_millis().as_millis();
+        match request {
+            HistoryRequest::Record(mut measurements) => {
+                self.log.with_state(|state| {
+                    measurements.retain(|one| {
+                        one.age_ms <= MAX_AGE_MS && keepers::may_report(state, from, one.series)
+                    });
+                });
+                self.with_files(move |dir| record(dir, &measurements, now_ms))
+                    .await?;
+            }
+            HistoryRequest::Merge(series, content) => {
+                let merge = move |dir: &Path| {
+                    create(dir, series)?.merge(&content, now_ms / 1000)?;
+                    [dir]
+                        .into_iter()
+                        .chain(dir.parent())
+                        .try_for_each(|dir| std::fs::File::open(dir)?.sync_all())
+                };
+                self.with_files(merge).await?;
+            }
+            HistoryRequest::Read(query) => {
+                let points = self.with_files(move |dir| read(dir, &query)).await?;
+                return Ok(PeerResponse::Text(serde_json::to_string(&points).ok()));
+            }
+        }
+        Ok(PeerResponse::Done)
+    }
+
+    /// Asks all keepers, because a series that has moved may not have been handed over yet. Of two points for the same time,
+    /// the one with more samples counts.
+    pub(crate) async fn read(&self, query: HistoryQuery) -> StoredHistory {
+        use futures_util::StreamExt;
+        let keepers = self.log.with_state(Keepers::of_cluster).0;
+        let requests = keepers
+            .iter()
+            .map(|node| self.call(*node, HistoryRequest::Read(query.clone())));
+        let mut responses = futures_util::stream::FuturesUnordered::from_iter(requests);
+        let mut merged = BTreeMap::<SeriesId, BTreeMap<u64, HistoryPoint>>::new();
+        let mut missing = keepers.len();
+        let is_complete = |missing| missing < COPIES.min(keepers.len());
+        loop {
+            let limit = if is_complete(missing) {
+                LAST_NODE_TIMEOUT
+            } else {
+                2 * REQUEST_TIMEOUT
+            };
+            let Ok(Some(response)) = timeout(limit, responses.next()).await else {
+                break;
+            };
+            let Ok(found) = response.and_then(parse_document::<Points>) else {
+                continue;
+            };
+            missing -= 1;
+            for (series, points) in found
+                .into_iter()
+                .filter_map(|(name, points)| Some((name.parse().ok()?, points)))
+            {
+                let all = merged.entry(series).or_default();
+                for point in points {
+                    let known = all.entry(point.end).or_insert(point);
+                    let marks = known.marks | point.marks;
+                    if point.covered_ms > known.covered_ms {
+                        *known = point;
+                    }
+                    known.marks = marks;
+                }
+            }
+        }
+        let series = merged
+            .into_iter()
+            .map(|(series, points)| (series, points.into_values().collect()));
+        StoredHistory {
+            series: series.collect(),
+            is_incomplete: !is_complete(missing),
+        }
+    }
+
+    async fn call(
+        &self,
+        node: NodeId,
+        request: HistoryRequest,
+    ) -> Result<PeerResponse, CodedError> {
+        if node == self.me {
+            return self.respond(node, request).await;
+        }
+        let peer = self.log.with_state(|state| match state.holds_lease(node) {
+            true => peer_of(state, node),
+            false => Err(CodedError::new(ErrorCode::NodeNotReady, "the node is down")),
+        })?;
+        ask(
+            &self.peers,
+            &peer,
+            &PeerRequest::StoredHistory(Box::new(request)),
+            REQUEST_TIMEOUT,
+        )
+        .await
+    }
+
+    async fn with_files<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
+    ) -> Result<T, CodedError> {
+        let (dir, disk) = (self.dir.clone(), self.disk.clone());
+        let done = timeout(REQUEST_TIMEOUT, async move {
+            let permit = disk.acquire_owned().await;
+            run_blocking(move || (work(&dir), permit).0).await
+        });
+        let done = done
+            .await
+            .unwrap_or_else(|_| Ok(Err(io::ErrorKind::TimedOut.into())))?;
+        done.map_err(|error| {
+            CodedError::new(
+                ErrorCode::Disk,
+                format!("cannot use {}: {error}", self.dir.display()),
+            )
+        })
+    }
+}
+
+fn create(dir: &Path, series: SeriesId) -> io::Result<SeriesFile> {
+    let open = || SeriesFile::open(&dir.join(series.to_string()), true);
+    open().or_else(|_| std::fs::create_dir_all(dir).and_then(|()| open()))
+}
+
+/// One file that cannot be written does not keep the others from it. Fails only if none can.
+fn record(dir: &Path, measurements: &[Measurement], now_ms: u64) -> io::Result<()> {
+    let results = measurements.iter().map(|one| {
+        let length_ms = one.length_ms.min(MAX_LENGTH_MS);
+        let middle_ms = now_ms.saturating_sub(u64::from(one.age_ms + length_ms / 2));
+        create(dir, one.series)?.add(middle_ms / 1000, length_ms, one.values)
+    });
+    results.reduce(Result::or).unwrap_or(Ok(()))
+}
+
+fn list(dir: &Path) -> io::Result<Vec<SeriesId>> {
+    let entries = match std::fs::read_dir(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries?,
+    };
+    Ok(entries
+        .flatten()
+        .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+        .collect())
+}
+
+fn read(dir: &Path, query: &HistoryQuery) -> io::Result<Points> {
+    let mut series = query.series.clone();
+    if series.is_empty() {
+        series = list(dir)?;
+        series.retain(|one| !matches!(one, SeriesId::Pool(..)));
+    }
+    let found = series.into_iter().filter_map(|series| {
+        let name = series.to_string();
+        let points = SeriesFile::open(&dir.join(&name), false)
+            .ok()?
+            .read(query)
+            .ok()?;
+        (!points.is_empty()).then_some((name, points))
+    });
+    Ok(found.collect())
+}
