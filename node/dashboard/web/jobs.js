@@ -1,5 +1,6 @@
 // Starts and lists jobs: the work on snapshots, clones, templates and backups.
 
+import { advice, suggestedFix } from './advice.js';
 import { send } from './api.js';
 import { h } from './dom.js';
 import { ago, bytes, span } from './format.js';
@@ -32,6 +33,9 @@ const CONSISTENCY = { crash: 'crash-consistent', 'file-system': 'file systems fr
 
 /** @type {(name: string | undefined) => string} */
 export const consistency = (name) => CONSISTENCY[name] ?? name ?? 'unknown';
+
+/** @type {(job: Job) => import('./advice.js').Subject[]} */
+const about = (job) => [job.guest ? { kind: 'guest', id: job.guest.id } : { kind: 'backup-target', id: subject(job) }];
 
 /** @type {(job: Job) => boolean} */
 export const isActive = (job) => !recordOf('jobs', job).ended;
@@ -66,8 +70,8 @@ async function report(id) {
   // The job has its title and its notes.
   await until(() => need('jobs') && Boolean(db.jobs.get(id)?.result ?? db.jobs.get(id)?.failure));
   const job = db.jobs.get(id);
-  if (!failure) say([`${title(job)} succeeded`, ...job.result.notes].join('; '));
-  else if (failure.name !== 'Cancelled') say('', { ...failure, message: `${title(job)} failed: ${failure.message}` });
+  if (!failure) say([`${title(job)} succeeded`, ...job.result.notes].join('; '), null, about(job));
+  else if (failure.name !== 'Cancelled') say('', { ...failure, subjects: about(job), message: `${title(job)} failed: ${failure.message}` });
 }
 
 /**
@@ -108,12 +112,12 @@ export function jobList(most) {
   function status(job) {
     const { ended, failure, waits_for: reasons = [] } = recordOf('jobs', job);
     const state = stateOf(job), when = ago(db.now() - Date.parse(ended ?? job.since));
-    if (!ended) return [state === 'queued' ? h('small', {}, `Queued ${when}`) : progress(job), reasons.map((reason) => h('p', {}, `Waiting: ${reason}`))];
+    if (!ended) return [state === 'queued' ? h('small', {}, `Queued ${when}`) : progress(job), reasons.map((reason) => h('p', {}, advice(`Waiting: ${reason}`, about(job))))];
     // The record may be read before the job's result.
-    if (!failure) return [h('small', {}, [`Succeeded ${when}`, job.result && summary(job)].filter(Boolean).join(': ')), (job.result?.notes ?? []).map((note) => h('p', {}, note))];
+    if (!failure) return [h('small', {}, [`Succeeded ${when}`, job.result && summary(job)].filter(Boolean).join(': ')), (job.result?.notes ?? []).map((note) => h('p', {}, advice(note, about(job))))];
     if (state === 'canceled') return h('small', {}, `Canceled ${when}`);
-    const { message, causes = [], fix } = failure;
-    return [h('small', {}, `Failed ${when}`), h('p', { class: 'bad' }, [message, ...causes].join(': ')), fix ? h('p', {}, 'Suggested fix: ', fix) : null];
+    const { message, causes = [] } = failure;
+    return [h('small', {}, `Failed ${when}`), h('p', { class: 'bad' }, advice([message, ...causes].join(': '), about(job))), suggestedFix(failure, about(job))];
   }
 
   /** @type {(job: Job) => Node} */

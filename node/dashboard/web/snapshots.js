@@ -2,6 +2,7 @@
 
 import { may, mayOperate } from './access.js';
 import { get } from './api.js';
+import { advice } from './advice.js';
 import { h } from './dom.js';
 import { choice, entry, form, nameEntry, text } from './form.js';
 import { ago, bytes, dateTime } from './format.js';
@@ -81,7 +82,7 @@ export const lastBackup = ({ backup }) => (backup?.last_success ? age(backup.las
 
 /** @type {(guest: Guest) => Node | null} */
 export const backupError = ({ backup }) =>
-  (backup?.last_error ? h('p', { key: 'backup', class: 'note warn' }, icon('warn'), `The last backup failed: ${backup.last_error}`) : null);
+  (backup?.last_error ? h('p', { key: 'backup', class: 'note warn' }, icon('warn'), h('span', {}, advice(`The last backup failed: ${backup.last_error}`))) : null);
 
 /** The channel is a device, so on a running VM a change would only be pending. @type {(guest: Guest) => Node | null} */
 function agentSwitch(guest) {

@@ -7,6 +7,7 @@ import { h } from '../dom.js';
 import { bytes, list } from '../format.js';
 import { labelTags } from '../ui.js';
 import { COUNT, FILE, GIBIBYTES, LABELS, LIST, TEXT, field, oneOf } from './fields.js';
+import { spaceCharts } from '../history.js';
 import { poolSpace } from './pool-space.js';
 import { deletion, panels } from './resource.js';
 
@@ -65,6 +66,7 @@ export const pools = panels({
     fields: (_, pool) => POOL_OPTIONS[kindOf(pool)],
     save: (path, changes) => (changes.ceph ? send('PUT', `${path}/ceph`, changes.ceph) : send('PUT', `${path}/options`, changes)),
   },
+  below: () => (isMember() ? () => null : spaceCharts()),
   actions: [deletion('Only a pool without volumes can be deleted. Its retained copies can no longer be restored. A directory is kept, and so is a pool’s file that still has data.')],
 });
 
@@ -80,7 +82,7 @@ export const networks = panels({
   collection: 'networks',
   title: 'Networks',
   noun: 'network',
-  about: 'A network connects VMs to a host bridge or to the cluster’s NAT. To change one, create another.',
+  about: 'A network connects VMs to a host bridge or to the cluster’s NAT.',
   columns: {
     Type: ({ subnet, vlan }) => (subnet ? `NAT, ${subnet}` : vlan ? `Bridged, VLAN ${vlan}` : 'Bridged'),
     Bridge: ({ bridge }) => bridge,
@@ -91,6 +93,12 @@ export const networks = panels({
     initial: () => ({ kind: 'bridged' }),
     fields: ({ kind }) => [field('kind', 'Type', oneOf(['bridged', 'Bridged'], ['nat', 'NAT'])), ...NEW_NETWORK[kind]],
     request: ({ kind, ...body }) => (kind === 'nat' ? { ...body, bridge: NAT_BRIDGE } : body),
+  },
+  edit: {
+    when: ({ subnet }) => !subnet,
+    about: 'Its VMs must be stopped. They use the new bridge and VLAN from their next start.',
+    fields: () => NEW_NETWORK.bridged,
+    save: (path, changes, { bridge, vlan }) => send('PUT', path, { bridge, vlan, ...changes }),
   },
   actions: [deletion('Only a network without VMs can be deleted. The bridges on the hosts are kept.')],
 });

@@ -1,6 +1,7 @@
 // The receivers of notifications.
 
 import { may } from '../access.js';
+import { send } from '../api.js';
 import { h } from '../dom.js';
 import { count } from '../format.js';
 import { FILE, LIST, SECRET, TEXT, field, group, oneOf } from './fields.js';
@@ -17,11 +18,16 @@ const MAIL = [
   field('to', 'Recipients', LIST, { required: true, hint: 'One address per line' }),
 ];
 
+const OPTIONAL = [
+  ...group('Login (optional)', [field('user', 'User', TEXT), field('password', 'Password', SECRET)]),
+  field('ca', 'CA certificates (optional)', FILE, { hint: 'In PEM format. The default is those of each host.' }),
+];
+
 export const notifications = panels({
   collection: 'receivers',
   title: 'Notifications',
   noun: 'receiver',
-  about: 'Receivers are notified when a problem begins or ends. Their addresses and secrets cannot be read back; to change one, create another.',
+  about: 'Receivers are notified when a problem begins or ends. Their addresses and secrets cannot be read back.',
   columns: {
     Type: ({ type }) => TYPES[type],
     Delivered: ({ messages, error }) => [count(messages, 'message'), error && h('small', { class: 'bad' }, `The last delivery failed: ${error}`)],
@@ -31,9 +37,13 @@ export const notifications = panels({
     fields: ({ type }) => [
       field('type', 'Type', oneOf(...Object.entries(TYPES))),
       ...(type === 'smtp' ? MAIL : HTTP),
-      ...group('Login (optional)', [field('user', 'User', TEXT), field('password', 'Password', SECRET)]),
-      field('ca', 'CA certificates (optional)', FILE, { hint: 'In PEM format. The default is those of each host.' }),
+      ...OPTIONAL,
     ],
+  },
+  edit: {
+    about: 'Fill in what changes; an empty field keeps its value. A new URL needs the token or the password again.',
+    fields: (_, { type }) => [...(type === 'smtp' ? MAIL : HTTP), ...OPTIONAL].map((one) => ({ ...one, required: false })),
+    save: (path, changes) => send('PATCH', path, changes),
   },
   actions: [{ verb: 'Test', done: 'Sent a test message to', post: 'test' }, deletion('It will no longer be notified of problems.')],
 });

@@ -47,6 +47,7 @@ import { bodyOf, changesOf, controls, valuesOf } from './fields.js';
  * @property {(item: Item) => boolean} [isListed]
  * @property {Creation} create
  * @property {Edit} [edit]
+ * @property {() => (items: Item[]) => Node | null} [below] Creates what is shown below the list.
  * @property {Action[]} actions
  */
 
@@ -70,7 +71,8 @@ function returnTo(href) {
 }
 
 /** @type {(resource: Resource, home: string) => Panel} */
-function listPanel({ collection, title, noun, about, columns, mayChange, isListed = () => true, edit, actions }, home) {
+function listPanel({ collection, title, noun, about, columns, mayChange, isListed = () => true, edit, actions, below }, home) {
+  const more = below?.();
   // The stream does not report all changes, such as the use of a project or the expiry of an identity.
   const poll = () => repeated(() => readList(collection), LIST_MS);
   let read = poll(), items = null;
@@ -97,7 +99,7 @@ function listPanel({ collection, title, noun, about, columns, mayChange, isListe
       items = value ?? items;
       if (!items) return pending(failure);
       const shown = byName(items).filter(isListed);
-      return [shown.length ? table(['Name', ...Object.keys(columns), ''], shown.map(row), []) : h('p', { class: 'empty' }, `No ${collection.replace('-', ' ')} yet.`), failure && failed(failure)];
+      return [shown.length ? table(['Name', ...Object.keys(columns), ''], shown.map(row), []) : h('p', { class: 'empty' }, `No ${collection.replace('-', ' ')} yet.`), failure && failed(failure), more?.(shown)];
     },
   };
 }

@@ -16,6 +16,7 @@ import { nicAddresses } from '../vm/columns.js';
 import { identityFacts, isUp, pendingNote, powerButtons, upgradeButton } from '../vm/controls.js';
 import { standbyFacts } from '../vm/standby.js';
 import { hardwareTab } from '../vm/hardware.js';
+import { accessTab } from '../vm/access.js';
 import { serialLog } from '../vm/serial-log.js';
 import { settingsTab } from '../vm/settings.js';
 import { guestMemoryFacts } from '../vm/size.js';
@@ -54,14 +55,14 @@ const TUNING = [
   ['network_bytes_per_second', 'Network limit', rate],
 ];
 
-const TABS = [['placement', 'Placement'], ['hardware', 'Hardware'], ['settings', 'Settings'], ['snapshots', 'Snapshots and backups'], ['console', 'Console'], ['screen', 'Screen'], ['log', 'Serial log']];
+const TABS = [['placement', 'Placement'], ['hardware', 'Hardware'], ['settings', 'Settings'], ['snapshots', 'Snapshots and backups'], ['access', 'Access'], ['console', 'Console'], ['screen', 'Screen'], ['log', 'Serial log']];
 const FIRMWARE = { auto: 'UEFI', bios: 'BIOS' };
 
 /** @type {(guest: {name: string}, tab: string) => string} */
 const tabLink = (guest, tab) => `${to.guest(guest)}${tab === 'placement' ? '' : `/${tab}`}`;
 
 /** @type {(guest: {name: string}, tab: string) => boolean} */
-const mayUse = (guest, tab) => !['console', 'screen', 'log'].includes(tab) || mayOperate(guest);
+const mayUse = (guest, tab) => !['access', 'console', 'screen', 'log'].includes(tab) || mayOperate(guest);
 
 export default function guest([name, tab = 'placement']) {
   const view = { told: null, failure: null, at: 0 };
@@ -69,7 +70,7 @@ export default function guest([name, tab = 'placement']) {
   let attached = null;
   // Not by name: a proxy may decode the slash in the name of a project's VM.
   const path = () => `/v1/guests/${find()?.id}`;
-  const charts = loadCharts(path), agent = agentReport(path), snapshots = snapshotViews(), hardware = hardwareTab(), settings = settingsTab(), log = serialLog(path);
+  const charts = loadCharts(path), agent = agentReport(path), snapshots = snapshotViews(), hardware = hardwareTab(), settings = settingsTab(), log = serialLog(path), access = accessTab();
   const isNamed = (one) => one.name === name || one.id === name;
   // By ID once it is known, so that the page follows a rename.
   const find = () => db.guests.get(view.id) ?? [...db.guests.values()].find(isNamed);
@@ -165,7 +166,8 @@ export default function guest([name, tab = 'placement']) {
       return h('p', { class: 'empty' }, 'This VM has no screen, because it boots without firmware. Use its ', h('a', { href: tabLink(one, 'console') }, 'serial console'), ' instead.');
     }
     if (tab === 'console' || tab === 'screen') return isUp(one) ? h('div', { key: tab, class: 'console', keep: true }) : unavailable(tab);
-    if (tab === 'log') return isUp(one) ? log() : unavailable('serial log');
+    if (tab === 'log') return log(isUp(one));
+    if (tab === 'access') return access(one);
     if (tab === 'hardware') return hardware(one);
     if (tab === 'settings') return settings(one);
     if (tab === 'snapshots') return snapshots.tab(one);

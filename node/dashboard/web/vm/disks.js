@@ -29,24 +29,31 @@ const volumesOf = (guest) => guest.disks.map((disk) => db.volumes.get(disk.volum
 const homeOf = (guest) => (guest.node ?? volumesOf(guest).find((volume) => volume.node)?.node)?.id;
 
 /** @type {(guest: Guest) => string | undefined} */
-const usualPool = (guest) => (volumesOf(guest)[0]?.pool ?? byName(db.pools).find((pool) => pool.name === 'default') ?? byName(db.pools)[0])?.id;
+export const usualPool = (guest) => (volumesOf(guest)[0]?.pool ?? byName(db.pools).find((pool) => pool.name === 'default') ?? byName(db.pools)[0])?.id;
 
-/** Creates a volume where the VM can use it, and attaches it. @type {(guest: Guest, content: Record<string, any>, cdrom: boolean, done: string) => Promise<void>} */
-async function attachNew(guest, content, cdrom, done) {
+/**
+ * Creates a volume where the VM can use it, and deletes it again if `attach` fails.
+ * @type {(guest: Guest, content: Record<string, any>, purpose: string, attach: (volume: string) => Promise<unknown>) => Promise<void>}
+ */
+export async function withNewVolume(guest, content, purpose, attach) {
   const pool = db.pools.get(content.pool);
   if (!pool) throw new Failure({ message: 'the cluster has no storage pool', fix: 'an administrator can add one with `godwit pool create`' });
   const node = pool.kind === 'local' ? homeOf(guest) ?? (await get(`/v1/guests/${guest.id}/explain`)).chosen?.id : undefined;
   const taken = new Set([...db.volumes.values()].map((volume) => volume.name));
-  const names = volumeNames(guest, cdrom ? 'cdrom' : 'disk');
+  const names = volumeNames(guest, purpose);
   const { id } = await send('POST', '/v1/volumes', { name: names.find((name) => !taken.has(name)) ?? names[0], node, ...content });
   try {
-    await changeWithinReserve(guest, 'POST', 'disks', { volume: id, cdrom }, done);
+    await attach(id);
   } catch (failure) {
     // The first failure is the one to report. The daemon refuses to delete the volume if it was attached after all.
     await send('DELETE', `/v1/volumes/${id}`).catch(() => null);
     throw failure;
   }
 }
+
+/** @type {(guest: Guest, content: Record<string, any>, cdrom: boolean, done: string) => Promise<void>} */
+const attachNew = (guest, content, cdrom, done) =>
+  withNewVolume(guest, content, cdrom ? 'cdrom' : 'disk', (volume) => changeWithinReserve(guest, 'POST', 'disks', { volume, cdrom }, done));
 
 /** @type {(disk: Disk, size: number | undefined) => Promise<void>} */
 async function grow(disk, size) {
