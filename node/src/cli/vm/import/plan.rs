@@ -14,7 +14,7 @@ use godwit_proto::guest::DiskSpec;
 use godwit_proto::settings::Values;
 
 use super::hardware::{Facts, Hardware};
-use super::settings::{Context, NODE_DEPENDENT, Settings};
+use super::settings::{Context, Settings};
 use super::source::{self, coded};
 use super::target::Target;
 use super::{Import, networks};
@@ -153,30 +153,30 @@ impl<'a> Plan<'a> {
             return Ok(());
         }
         let roles = session.caller()?.roles;
-        let mut context = Context {
+        let fits = |values: &Values| -> Result<bool, CodedError> {
+            let request = self.request.with_settings(values)?;
+            Ok(session
+                .client
+                .explain_new_guest(&request)
+                .wait()?
+                .chosen
+                .is_some())
+        };
+        // A problem that the VM has anyway is not the fault of a setting, and is reported with the target.
+        let before = fits(&Values::default());
+        let check = |values: &Values| match (&before, fits(values)) {
+            (Ok(_), Err(error)) => Err(error.message),
+            (Ok(true), Ok(false)) => Err("no node can run the VM with this".to_owned()),
+            _ => Ok(()),
+        };
+        let context = Context {
             level,
             is_operator: roles
                 .iter()
                 .any(|grant| grant.project.is_none() && grant.role >= AccessRole::Operator),
-            lacks_node: false,
+            check: &check,
         };
-        let mut settings = Settings::choose(source, &self.request, context);
-        if source
-            .iter()
-            .any(|found| NODE_DEPENDENT.contains(&found.option))
-        {
-            // Errors are reported when the target is chosen.
-            let fits = |request: &CreateGuest| {
-                session
-                    .client
-                    .explain_new_guest(request)
-                    .wait()
-                    .is_ok_and(|found| found.chosen.is_some())
-            };
-            context.lacks_node =
-                !fits(&self.request.with_settings(&settings.values)?) && fits(&self.request);
-            settings = Settings::choose(source, &self.request, context);
-        }
+        let settings = Settings::choose(source, self.request.labels.clone(), context);
         self.request = self.request.with_settings(&settings.values)?;
         self.request.labels = settings.labels;
         self.settings = settings.values;

@@ -1,26 +1,23 @@
-//! Chooses the source's settings that the imported VM can have, and lists the others. Nothing here does I/O.
+//! Chooses the source's settings that the imported VM can have, and lists the others.
 
 use godwit_control_plane::grace;
 use godwit_control_plane::state::check_identity;
 use godwit_import::Loss;
-use godwit_proto::api::{CreateGuest, LabelMap};
+use godwit_proto::api::LabelMap;
 use godwit_proto::cluster::FeatureLevel;
 use godwit_proto::cluster::limits::MAX_TEXT_BYTES;
 use godwit_proto::settings::{Kind, Role, Setting, Values};
 
 use crate::cli::vm::stop::{grace_label, parse_grace};
 
-/// The settings that only some nodes can provide.
-pub(super) const NODE_DEPENDENT: [&str; 2] = ["cpu", "huge-pages"];
-
 /// What limits the settings.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Context {
+#[derive(Clone, Copy)]
+pub(super) struct Context<'a> {
     pub(super) level: FeatureLevel,
     /// Whether the caller is an operator of the cluster, and not only of a project.
     pub(super) is_operator: bool,
-    /// Whether to omit [`NODE_DEPENDENT`].
-    pub(super) lacks_node: bool,
+    /// Returns the reason if the cluster cannot run the VM with these settings.
+    pub(super) check: &'a dyn Fn(&Values) -> Result<(), String>,
 }
 
 /// The settings of an imported VM.
@@ -35,15 +32,15 @@ pub(super) struct Settings {
 impl Settings {
     pub(super) fn choose(
         source: &[godwit_import::Setting],
-        request: &CreateGuest,
-        context: Context,
+        labels: LabelMap,
+        context: Context<'_>,
     ) -> Self {
         let mut settings = Self {
-            labels: request.labels.clone(),
+            labels,
             ..Self::default()
         };
         for found in source {
-            if let Err(reason) = settings.add(found, request, context) {
+            if let Err(reason) = settings.add(found, context) {
                 let detail = format!("{reason} (--{} {})", found.option, found.value);
                 settings.losses.push(Loss::new(&found.item, &detail, false));
             }
@@ -52,12 +49,7 @@ impl Settings {
     }
 
     /// The error is the reason for the loss.
-    fn add(
-        &mut self,
-        found: &godwit_import::Setting,
-        request: &CreateGuest,
-        context: Context,
-    ) -> Result<(), String> {
+    fn add(&mut self, found: &godwit_import::Setting, context: Context<'_>) -> Result<(), String> {
         let mut text = found.value.as_str();
         match (found.option, text.split_once('=')) {
             (grace::LABEL, _) => return self.add_label(grace_label(parse_grace(text)?)),
@@ -72,9 +64,6 @@ impl Settings {
         if setting.role != Role::Member && !context.is_operator {
             return Err("only an operator of the cluster can set this".into());
         }
-        if context.lacks_node && NODE_DEPENDENT.contains(&setting.option) {
-            return Err("no node can run the VM with this".into());
-        }
         if setting.kind == Kind::Text && text.len() > MAX_TEXT_BYTES {
             text = &text[..text.floor_char_boundary(MAX_TEXT_BYTES)];
             let detail = format!("the text after its first {MAX_TEXT_BYTES} bytes");
@@ -87,23 +76,10 @@ impl Settings {
             .filter(|value| setting.kind.allows(value));
         let value =
             value.ok_or_else(|| format!("the value must be {}", setting.kind.expected()))?;
-        let fits = match (setting.option, value.as_u64()) {
-            ("min-memory", Some(least)) => least <= request.memory_bytes,
-            ("max-memory", Some(most)) => most >= request.memory_bytes,
-            ("max-vcpus", Some(most)) => most >= request.vcpus.into(),
-            _ => true,
-        };
-        if !fits {
-            return Err("does not fit the VM's size".into());
-        }
-        self.values.insert(setting.name, value);
-        // Reserved huge pages rule out the balloon, which a minimum size needs.
-        if self.values.get("huge_pages").is_some()
-            && self.values.get("hardware.min_memory_bytes").is_some()
-        {
-            self.values = self.values.only(|other| other.name != setting.name);
-            return Err("a VM cannot have both huge pages and a minimum memory size".into());
-        }
+        let mut values = self.values.clone();
+        values.insert(setting.name, value);
+        (context.check)(&values)?;
+        self.values = values;
         Ok(())
     }
 
@@ -124,7 +100,10 @@ mod tests {
     use super::*;
 
     /// The options that are kept, and those that are lost.
-    fn choose(context: Context) -> (Vec<&'static str>, Vec<String>, Settings) {
+    fn choose(
+        level: FeatureLevel,
+        is_operator: bool,
+    ) -> (Vec<&'static str>, Vec<String>, Settings) {
         let source = [
             ("description", "ü".repeat(600)),
             ("cpu", "host".into()),
@@ -140,7 +119,16 @@ mod tests {
             option,
             value,
         });
-        let settings = Settings::choose(&source, &CreateGuest::new("web"), context);
+        let check = |values: &Values| match values.get("hardware.min_memory_bytes") {
+            Some(_) => Err("too large".to_owned()),
+            None => Ok(()),
+        };
+        let context = Context {
+            level,
+            is_operator,
+            check: &check,
+        };
+        let settings = Settings::choose(&source, LabelMap::new(), context);
         let kept = settings
             .values
             .of_vm()
@@ -156,11 +144,7 @@ mod tests {
 
     #[test]
     fn a_setting_is_kept_or_listed_as_lost() {
-        let (kept, lost, settings) = choose(Context {
-            level: FeatureLevel::SUPPORTED,
-            is_operator: true,
-            lacks_node: false,
-        });
+        let (kept, lost, settings) = choose(FeatureLevel::SUPPORTED, true);
         assert_eq!(kept, ["description", "cpu", "cpu-limit"]);
         assert_eq!(lost, ["description", "cpu-weight", "min-memory", "label"]);
         assert_eq!(
@@ -168,11 +152,7 @@ mod tests {
             ["stop-grace", "tag-a"]
         );
 
-        let (kept, lost, _) = choose(Context {
-            level: FeatureLevel::OPERATIONS,
-            is_operator: false,
-            lacks_node: true,
-        });
-        assert_eq!((kept.len(), lost.len()), (0, 6));
+        let (kept, lost, _) = choose(FeatureLevel::OPERATIONS, false);
+        assert_eq!((kept.len(), lost.len()), (1, 5));
     }
 }
