@@ -45,9 +45,9 @@ function __fish_godwit_has_names
     set -g __fish_godwit_names "$option"(command $words[1] complete-names -- $words[2..] "$current" 2>/dev/null)
     set -q __fish_godwit_names[1]
 end
-
-complete -c godwit -n __fish_godwit_has_names -f -a '$__fish_godwit_names'
 "#;
+const FISH_RULE: &str =
+    "complete -c godwit -n __fish_godwit_has_names -f -a '$__fish_godwit_names'";
 
 /// Generate a shell completion script
 ///
@@ -80,7 +80,11 @@ fn script(shell: Shell) -> String {
     match shell {
         Shell::Bash => script.replacen(FUNCTION, BASH, 1),
         Shell::Zsh => script.replacen(FUNCTION, ZSH, 1),
-        Shell::Fish => script + FISH,
+        Shell::Fish => {
+            // A rule applies to the value of an option only if it names that.
+            let options = Vec::from_iter(super::names::long_options(&program)).join(" -l ");
+            format!("{script}{FISH}\n{FISH_RULE}\n{FISH_RULE} -r -l {options}\n")
+        }
         _ => script,
     }
 }

@@ -118,6 +118,10 @@ pub(super) fn advise(program: &Command, mut error: clap::Error, words: &[OsStrin
         _ => look_up(ARGUMENTS, &path, &unknown).or_else(|| look_up(ARGUMENTS, &path, "")),
     };
     let similar = error.remove(ContextKind::SuggestedSubcommand);
+    // clap prints an empty line for an empty list.
+    if error.get(ContextKind::Suggested) == Some(&ContextValue::StyledStrs(Vec::new())) {
+        error.remove(ContextKind::Suggested);
+    }
     if let Some(tip) = tip {
         error.remove(ContextKind::SuggestedArg);
         error.insert(

@@ -1,5 +1,6 @@
 //! `godwit complete-names`: the names of VMs, nodes or images that a shell offers for the word at its cursor.
 
+use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -57,6 +58,31 @@ impl CompleteNames {
     }
 }
 
+/// The options of `command` and its subcommands that take a name, without their dashes.
+pub(super) fn long_options(command: &Command) -> BTreeSet<&str> {
+    let mut found = BTreeSet::from_iter(command.get_subcommands().flat_map(long_options));
+    for option in command
+        .get_arguments()
+        .filter(|option| Kind::of(option).is_some())
+    {
+        found.extend(option.get_long_and_visible_aliases().unwrap_or_default());
+    }
+    found
+}
+
+impl Kind {
+    fn of(argument: &Arg) -> Option<Self> {
+        match argument.get_value_names()?.first()?.as_str() {
+            // The image of `godwit run` is a file.
+            _ if argument.get_value_hint() == ValueHint::AnyPath => None,
+            "VM" => Some(Self::Vm),
+            "NODE" | "NODE[,NODE...]" => Some(Self::Node),
+            "IMAGE" | "IMAGE|FILE" => Some(Self::Image),
+            _ => None,
+        }
+    }
+}
+
 impl Request {
     fn parse(program: &Command, words: &[String]) -> Option<Self> {
         let words = rejoin(words);
@@ -97,14 +123,7 @@ impl Request {
                 )
             }
         };
-        let kind = match argument.get_value_names()?.first()?.as_str() {
-            // The image of `godwit run` is a file.
-            _ if argument.get_value_hint() == ValueHint::AnyPath => return None,
-            "VM" => Kind::Vm,
-            "NODE" | "NODE[,NODE...]" => Kind::Node,
-            "IMAGE" | "IMAGE|FILE" => Kind::Image,
-            _ => return None,
-        };
+        let kind = Kind::of(argument)?;
         Some(Self {
             kind,
             prefix: prefix.into(),
