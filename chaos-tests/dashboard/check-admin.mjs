@@ -80,6 +80,12 @@ async function infrastructure() {
   await open('Networks');
   await create('network', { name: 'office', bridge: 'br7', vlan: '12' });
   same('a network is created', (await read('networks/office')).vlan, 12);
+  await page.getByRole('link', { name: 'Edit network office' }).click();
+  await page.getByLabel('VLAN').fill('');
+  await press(page, 'Save');
+  await shows(page, '.told', 'Updated network office');
+  const { bridge, vlan } = await read('networks/office');
+  same('a network is edited', [bridge, vlan ?? null], ['br7', null]);
   await confirm('Delete network', 'office');
 }
 
@@ -103,6 +109,13 @@ async function notifications() {
   await press(page, 'Test receiver chat');
   await shows(page, '.told', 'Sent a test message');
   same('a receiver gets a test message', received[0], 'Bearer secret');
+  await page.getByRole('link', { name: 'Edit receiver chat' }).click();
+  await page.getByLabel('Bearer token').fill('changed');
+  await press(page, 'Save');
+  await shows(page, '.told', 'Updated receiver chat');
+  await press(page, 'Test receiver chat');
+  await shows(page, '.told', 'Sent a test message');
+  same('an edited receiver keeps its URL', received.at(-1), 'Bearer changed');
   await confirm('Delete receiver', 'chat');
 }
 

@@ -6,6 +6,7 @@ import { readFileSync } from 'node:fs';
 import { browse, tools } from './browser.mjs';
 import { ask, end, sharedPath, start, until } from './cluster.mjs';
 import { HOSTILE, audit, check, finish, focused, go, heading, live, messages, open, press, shows, showsCursor, tab } from './page.mjs';
+import { checkRestoreInPlace } from './restore-in-place.mjs';
 
 const GUESTS = 1000;
 const PHASES = ['preparing', 'copying', 'opening-window', 'switching', 'handed-over', 'post-copy', 'recovering', 'unwinding'];
@@ -168,6 +169,17 @@ async function checkCharts(context, address) {
   await go(page, '#/nodes/alpha');
   const line = await page.locator('.history path.send').first().getAttribute('d');
   check('a line is not drawn across a gap', line.match(/M/g).length === 2, line);
+
+  await until('the history is stored', async () => (await ask('GET', '/v1/history')).guests.length);
+  await go(page, '#/busiest');
+  await page.getByLabel('Length').selectOption('1 day');
+  await page.getByRole('link', { name: 'web-1', exact: true }).waitFor();
+  await audit(page, 'the activity');
+  await page.getByRole('link', { name: 'web-1', exact: true }).click();
+  await shows(page, '.history figcaption', /In use \d.*[KMG]iB/);
+  check('a busy VM opens at the same time', await page.getByLabel('Length').inputValue() === '86400000');
+  await go(page, '#/guests/web-1/access');
+  await audit(page, 'the access to a VM');
   await page.close();
 }
 
@@ -380,6 +392,7 @@ async function checkBackups(context, address) {
   await held.waitFor();
   check('the volume of a snapshot cannot be deleted', !(await held.getByRole('button', { name: /^Delete/ }).count()));
   await page.close();
+  await checkRestoreInPlace(context, address, 'tuned', 'shelf');
 }
 
 /** These checks audit pages too, so their context allows the checker's scripts. */

@@ -78,6 +78,9 @@ const VM_SETTINGS = vmPage('settings', '/settings'), VM_HARDWARE = vmPage('hardw
 const OFFERS = new Map(Object.entries({
   'vm show': vmPage('page'),
   'vm logs': vmPage('serial log', '/log'),
+  'vm console': vmPage('console', '/console'),
+  'vm rescue': vmPage('rescue boot', '/access'),
+  'vm rescue --end': vmPage('rescue boot', '/access'),
   'vm start': vmAction(ACTIONS.start),
   'vm stop': vmAction(ACTIONS.stop),
   'vm stop --force': vmAction(ACTIONS.forceStop),
@@ -91,6 +94,7 @@ const OFFERS = new Map(Object.entries({
   'vm set --pin off': VM_SETTINGS,
   'vm set --hot-plug on': VM_SETTINGS,
   'vm set --guest-agent': VM_SETTINGS,
+  'vm set --guest-agent on': VM_SETTINGS,
   'vm set --migrate': VM_HARDWARE,
   'vm disk remove': VM_HARDWARE,
   'node list': page('the overview', '#/'),

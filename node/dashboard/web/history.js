@@ -99,7 +99,11 @@ export function spaceCharts() {
   const readers = new Map();
   cursor = null;
   return (pools) => {
-    const all = pools.map(({ id, name }) => ({ name, ...readers.getOrInsertComputed(id, () => rangePoller(() => `/v1/pools/${id}/history`))() }));
+    const all = pools.map(({ id, name }) => {
+      const read = readers.get(id) ?? rangePoller(() => `/v1/pools/${id}/history`);
+      readers.set(id, read);
+      return { name, ...read() };
+    });
     const charts = all.flatMap(({ name, value }) => (value?.nodes ?? []).map((/** @type {Sample} */ { node, samples }) => {
       const history = { samples, step_seconds: value.step_seconds }, points = pointsOf(history);
       return points.length && chart([`${name} on ${node.name}`, bytes, { used_bytes: 'Used', total_bytes: 'Size' }], history, points);

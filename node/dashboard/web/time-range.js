@@ -39,7 +39,9 @@ export const timeText = (ms) => dateTime(new Date(ms).toISOString());
  * @type {(path: () => string, convert?: (value: any) => any) => () => {value: any, failure: any}}
  */
 export function rangePoller(path, convert) {
-  let selected = '', read = () => ({ value: null, failure: null });
+  let selected = '';
+  /** @type {() => {value: any, failure: any}} */
+  let read;
   const query = () => {
     // A daemon below feature level 5 has only this range, and accepts no parameters.
     if (range.length === HOUR && range.end === null) return '';

@@ -54,6 +54,7 @@ export function accessTab() {
       return guest.node ? h('p', {}, 'The VM is in a rescue boot; use its screen or console. Stop or Reboot gives it its own configuration back.')
         : [h('p', {}, 'The VM boots the rescue system at its next start.'), button('Cancel rescue boot', () => act('DELETE', `${path}/rescue`, null, `Canceled the rescue boot of ${guest.name}`))];
     }
+    /** @type {Record<string, any>[]} */
     const images = byName(db.images).filter(mayOperate);
     if (!images.length) return h('p', { class: 'empty' }, 'To boot a rescue system, ', h('a', { href: '#/new/image' }, 'add its ISO image'), ' first.');
     /** @type {(report: (doing: string) => void) => Promise<void>} */
