@@ -190,19 +190,20 @@ async fn serial_log(
         Ok::<_, CodedError>((guest.id, running, state.has_level_5()))
     })?;
     let after = query.epoch.map(Epoch::new).zip(query.offset);
-    let live = match running {
-        Ok(()) if query.previous => Err(CodedError::new(
-            WrongState,
-            "no node that is up has an earlier log of the VM",
-        )),
-        Ok(()) => api.cluster.serial_log(guest, after).await,
-        Err(error) => Err(error),
-    };
-    let log = match live {
-        Err(error) if error.code() == WrongState && after.is_none() && keeps_logs => {
-            api.cluster.ended_serial_log(guest).await.ok_or(error)?
+    let log = match running {
+        Ok(()) if !query.previous => api.cluster.serial_log(guest, after).await?,
+        Err(error) if after.is_some() || !keeps_logs => return Err(error.into()),
+        running => {
+            let ended = match keeps_logs {
+                true => api.cluster.ended_serial_log(guest).await,
+                false => None,
+            };
+            let none = CodedError::new(
+                WrongState,
+                "no node that is up has an earlier log of the VM",
+            );
+            ended.ok_or_else(|| running.err().unwrap_or(none))?
         }
-        live => live?,
     };
     Ok(json(StatusCode::OK, &log))
 }

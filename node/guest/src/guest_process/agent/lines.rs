@@ -8,6 +8,8 @@ use godwit_proto::process::AgentReply;
 const MAX_LINE_BYTES: usize = 2 * AgentReply::MAX_STRING_BYTES + (64 << 10);
 /// The most bytes outside of Base64 strings, which take many times their size once they are parsed.
 const MAX_STRUCTURE_BYTES: usize = 256 << 10;
+/// An agent has one response outstanding, so more lines are a flood. The last ones are kept.
+const MAX_LINES: usize = 64;
 
 #[derive(Default)]
 pub(super) struct Lines {
@@ -37,8 +39,10 @@ impl Lines {
             (rest, self.run, self.structure) = (after, 0, self.structure + 1);
             if let b'\n' | super::DELIMITER = byte {
                 let line = std::mem::take(&mut self.line);
-                // Anything else is noise, of which a flood must not be queued.
-                if byte == b'\n' && line.starts_with(b"{\"") {
+                if byte == b'\n' && line.trim_ascii_start().starts_with(b"{") {
+                    if self.complete.len() == MAX_LINES {
+                        self.complete.pop_front();
+                    }
                     self.complete.push_back(line);
                 }
                 self.structure = 0;
@@ -77,6 +81,8 @@ mod tests {
             assert!(lines.line.is_empty());
             lines.extend(b"\nnoise\n");
         }
+        lines.extend("{\n".repeat(1000).as_bytes());
+        assert_eq!(std::iter::from_fn(|| lines.pop()).count(), MAX_LINES);
         for part in (line(&*long) + "\n").as_bytes().chunks(100_001) {
             lines.extend(part);
         }
