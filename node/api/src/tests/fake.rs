@@ -30,7 +30,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
 use tokio::sync::{Notify, watch};
 
 pub(super) use self::node_report::report;
-use super::api::{BoxFuture, Cluster, ClusterStatus, Options, Stream};
+use super::api::{BoxFuture, Cluster, ClusterStatus, Options, StoredHistory, Stream};
 
 #[path = "fake/backups.rs"]
 mod backups;
@@ -488,7 +488,7 @@ impl Cluster for Fake {
         Box::pin(async move { usage })
     }
 
-    fn stored_history(&self, query: HistoryQuery) -> BoxFuture<'_, crate::StoredHistory> {
+    fn stored_history(&self, query: HistoryQuery) -> BoxFuture<'_, StoredHistory> {
         Box::pin(std::future::ready(load::stored(&self.state(), &query)))
     }
 

@@ -4,7 +4,7 @@ use godwit_control_plane::state::State;
 use godwit_proto::api::{GuestUsage, MarkKind};
 use godwit_proto::peer::{HistoryPoint, HistoryQuery, SeriesId};
 
-use crate::StoredHistory;
+use super::StoredHistory;
 
 /// What each guest uses.
 pub(super) const GUEST_USAGE: GuestUsage = GuestUsage {

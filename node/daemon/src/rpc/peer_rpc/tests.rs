@@ -228,7 +228,7 @@ fn join_request(secret: [u8; 16]) -> JoinRequest {
 }
 
 /// The requests, and the outcome for each sender, in the order of [`ALL`].
-const TABLE: [(&str, &str); 61] = [
+const TABLE: [(&str, &str); 65] = [
     ("join", "xxxxx-+d"),
     ("raft append", "+vvmm-nv"),
     ("raft vote", "+vvmm-nv"),
