@@ -58,7 +58,7 @@ pub fn findings(node: &Node, facts: &HostFacts, now: Timestamp) -> Vec<HostFindi
                     |old: &Timestamp| old.as_millis().abs_diff(new.as_millis()) < tolerance;
                 full_at(node, *pool).filter(is_close).unwrap_or(*new)
             });
-            found.extend(estimate.map(|at| HostFinding::PoolFullAt(*pool, at)));
+            found.extend(estimate.map(|at| HostFinding::PoolFullAt(Box::new((*pool, at)))));
         }
     }
     let dashboard = facts
@@ -90,7 +90,7 @@ pub fn findings(node: &Node, facts: &HostFacts, now: Timestamp) -> Vec<HostFindi
 
 fn full_at(node: &Node, pool: PoolId) -> Option<Timestamp> {
     node.findings.iter().find_map(|finding| match finding {
-        HostFinding::PoolFullAt(of, at) if *of == pool => Some(*at),
+        HostFinding::PoolFullAt(full) if full.0 == pool => Some(full.1),
         _ => None,
     })
 }

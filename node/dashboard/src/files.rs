@@ -153,7 +153,10 @@ pub(crate) async fn serve(request: Request) -> Response {
     (headers, answer).into_response()
 }
 
-/// Has the browser ask for all files at once, instead of finding one in the other, and first for those that it waits for
+/// nginx accepts 4 KiB of headers by default. The browser finds the modules that do not fit through their imports.
+const MAX_LINK_BYTES: usize = 2800;
+
+/// Has the browser ask for the files at once, instead of finding one in the other, and first for those that it waits for
 /// before it draws.
 static LINKS: LazyLock<HeaderValue> = LazyLock::new(|| {
     let first = [
@@ -165,10 +168,15 @@ static LINKS: LazyLock<HeaderValue> = LazyLock::new(|| {
         .map(|(path, _, _)| path)
         .filter(|path| path.ends_with(".js") && **path != "theme.js")
         .map(|path| format!("<{path}>; rel=modulepreload"));
+    let mut bytes = 0;
     let links: Vec<_> = first
         .map(str::to_owned)
         .into_iter()
         .chain(modules)
+        .take_while(|link| {
+            bytes += link.len() + 2;
+            bytes <= MAX_LINK_BYTES
+        })
         .collect();
     HeaderValue::from_str(&links.join(", ")).expect("paths are plain text")
 });

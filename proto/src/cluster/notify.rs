@@ -96,7 +96,7 @@ pub enum HostFinding {
     /// The same for the node's OpenID Connect provider. Requires feature level 5.
     ProviderCertificate(Timestamp),
     /// A pool that has little free space will be full at about this time. Requires feature level 5.
-    PoolFullAt(PoolId, Timestamp),
+    PoolFullAt(Box<(PoolId, Timestamp)>),
 }
 
 impl HostFinding {

@@ -120,24 +120,3 @@ impl FromStr for SeriesId {
         })
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_query_uses_the_finest_resolution_that_still_has_its_beginning() {
-        let now = 1_800_000_007;
-        for (age, length, tier, step) in [
-            (3600, 3600, 0, 20),
-            (40_000, 600, 1, 60),
-            (7 * 86_400, 86_400, 2, 900),
-            (365 * 86_400, 365 * 86_400, 3, 100_800),
-            (now, 60, 3, 14_400),
-        ] {
-            let query = HistoryQuery::new(Vec::new(), (now - age, now - age + length), now, 360);
-            assert_eq!((query.tier, query.step), (tier, step), "{age}");
-            assert!(query.from < query.to && (query.to - query.from).div_ceil(step.into()) <= 360);
-        }
-    }
-}

@@ -2,7 +2,7 @@
 
 use godwit_proto::api::RescueFirmware;
 use godwit_proto::cluster::{
-    Command, FeatureLevel, GuestControl, GuestTemplate, NodeCommand, ObservedState, RescueBoot,
+    Command, GuestControl, GuestTemplate, NodeCommand, ObservedState, RescueBoot,
 };
 use godwit_proto::firmware::Firmware;
 
@@ -22,7 +22,6 @@ fn rescue(number: u8, is_temporary: bool) -> GuestControl {
 /// A VM that runs the rescue system on volume 2, and its own template.
 fn in_rescue(is_temporary: bool) -> (Cluster, GuestTemplate) {
     let mut cluster = Cluster::with_local_disks();
-    cluster.raise_level(FeatureLevel::HEALTH);
     let labels = [Firmware::BIOS_NODE_LABEL].into_iter().collect();
     let install = NodeCommand::SetLabels {
         node: node(1),

@@ -205,6 +205,12 @@ POST  /v1/guests/g/disks {"volume": "v", "id": "data", "read_only": true, "cdrom
 POST  /v1/guests/g/networks {"network": "lan", "id": "net1", "mac": "52:54:00:00:00:01", "slot": 9}
 POST  /v1/guests/g/remove-device {"id": "disk1"}
 PUT   /v1/guests/g/name {"name": "h"}
+POST /v1/guests/g/exec {"command": ["id"], "input": "YQ==", "timeout_seconds": 1}
+PUT /v1/guests/g/password {"user": "root", "password": "p"}
+POST /v1/guests/g/ssh-keys {"user": "root", "keys": ["k"], "replace": true}
+POST /v1/guests/g/rescue {"volume": "v", "delete_volume": true, "firmware": "bios"}
+PUT /v1/networks/n {"bridge": "br1", "vlan": 7}
+PATCH /v1/receivers/r {"url": "https://a.test", "token": "t", "user": "u", "password": "p", "from": "a@a.test", "to": ["b@a.test"], "ca": "c"}
 PUT   /v1/guests/g/delete-protection {"enabled": true}
 PUT   /v1/nodes/a/labels {"labels": {"a": "b"}, "revision": 1}
 PATCH /v1/cluster/settings {"name": "test", "overcommit": {"cpu_permille": 1000, "memory_permille": 1000},

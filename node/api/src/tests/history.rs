@@ -6,7 +6,7 @@ use super::World;
 
 #[tokio::test]
 async fn a_summary_counts_the_time_in_which_a_vm_did_not_run_as_idle_and_a_chart_has_marks() {
-    let world = World::new();
+    let world = World::current();
     world.create("guests", json!({"name": "web"})).await;
     let summary = world.get("/v1/history").await.ok();
     let vm = &summary["guests"][0];

@@ -9,7 +9,9 @@ use super::bad_input::requests;
 use super::described::DOCUMENT;
 
 /// Requests for a change that take no document.
-const WITHOUT: [&str; 31] = [
+const WITHOUT: [&str; 32] = [
+    // Its body is the content of a file.
+    "/guests/{}/file",
     "/dry-runs",
     "/dry-runs/{}/requests",
     "/receivers/{}/test",

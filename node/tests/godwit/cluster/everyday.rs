@@ -62,7 +62,8 @@ fn a_vm_is_reset_paused_renamed_and_rebooted_through_another_node() {
     assert!(shows(BOOT));
     cluster.run(0, "vm stop www --force");
     assert!(follower.wait().unwrap().success());
-    for command in ["logs", "reset", "reboot", "pause"] {
+    assert!(cluster.run(0, "vm logs www")["ended"].is_string());
+    for command in ["reset", "reboot", "pause"] {
         cluster.fails(0, &format!("vm {command} www"), "is not running");
     }
 }

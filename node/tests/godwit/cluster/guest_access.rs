@@ -83,8 +83,8 @@ fn an_administrator_gets_into_debian_through_its_agent_while_it_migrates_long_fo
         let work = scope.spawn(|| {
             let mut rounds = 0;
             while !has_migrated.load(Ordering::Acquire) {
-                cluster.run(1, &format!("vm copy {dir}/sent web:/root/"));
-                cluster.run(1, &format!("vm copy web:/root/sent {dir}/received"));
+                cluster.run(1, &format!("vm copy {dir}/sent web:/srv/"));
+                cluster.run(1, &format!("vm copy web:/srv/sent {dir}/received"));
                 assert!(fs::read(format!("{dir}/received")).unwrap() == content);
                 assert_eq!(exec(&cluster, "echo >>/run/rounds").0, Some(0));
                 rounds += 1;
@@ -103,11 +103,7 @@ fn an_administrator_gets_into_debian_through_its_agent_while_it_migrates_long_fo
         work.join().unwrap()
     });
     assert_eq!(
-        exec(
-            &cluster,
-            "wc -l </run/rounds; ls -A /root | grep -c partial"
-        )
-        .1,
+        exec(&cluster, "wc -l </run/rounds; ls -A /srv | grep -c partial").1,
         format!("{rounds}\n0\n")
     );
     let audit = cluster
@@ -117,7 +113,7 @@ fn an_administrator_gets_into_debian_through_its_agent_while_it_migrates_long_fo
         .stdout;
     let audit = String::from_utf8_lossy(&audit);
     assert!(
-        audit.contains("command sh") && audit.contains("file /root/sent"),
+        audit.contains("command sh") && audit.contains("file /srv/sent"),
         "{audit}"
     );
     assert!(!audit.contains("hunter2") && !audit.contains("rounds"));

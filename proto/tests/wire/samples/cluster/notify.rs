@@ -73,7 +73,10 @@ pub(super) fn records() -> Vec<Sample> {
             "notify-report-pool-full-at",
             NotifyCommand::Report(
                 NODE,
-                vec![HostFinding::PoolFullAt(POOL, Timestamp::from_millis(7))],
+                vec![HostFinding::PoolFullAt(Box::new((
+                    POOL,
+                    Timestamp::from_millis(7),
+                )))],
             ),
         ),
         record(
