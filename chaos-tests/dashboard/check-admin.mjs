@@ -160,7 +160,7 @@ async function offers() {
   const found = {};
   for (const title of await page.locator('.tabs a').allTextContents()) {
     await open(title);
-    found[title] = await page.locator('main :is(button, .button)').count();
+    found[title] = await page.locator('main :is(button, .button):not(.time-range *)').count();
   }
   return found;
 }

@@ -9,9 +9,7 @@ use super::bad_input::requests;
 use super::described::DOCUMENT;
 
 /// Requests for a change that take no document.
-const WITHOUT: [&str; 32] = [
-    // Its body is the content of a file.
-    "/guests/{}/file",
+const WITHOUT: [&str; 31] = [
     "/dry-runs",
     "/dry-runs/{}/requests",
     "/receivers/{}/test",
@@ -111,6 +109,8 @@ fn every_route_that_takes_a_document_is_among_the_requests_that_are_tried() {
                 }
                 // The content of a disk image.
                 Some(one) if one["requestBody"].is_object() => false,
+                // The content of a file in a guest.
+                Some(_) if path == "/v1/guests/{}/file" => false,
                 Some(_) => without.insert(path.clone()),
                 None => false,
             };

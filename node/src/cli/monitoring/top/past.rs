@@ -125,7 +125,7 @@ mod tests {
     #[test]
     fn a_time_of_day_is_the_last_one_that_has_passed() {
         let now: ZonedDateTime = "2027-01-05T09:00+02:00[+02:00]".parse().unwrap();
-        let found = |text| last_time_of_day(text, &now).map(|time| time.readable());
+        let found = |text| last_time_of_day(text, &now).map(Time::readable);
         assert_eq!(found("3:00").unwrap(), "2027-01-05 01:00:00 UTC");
         assert_eq!(found("22:30").unwrap(), "2027-01-04 20:30:00 UTC");
         assert_eq!([found("25:00"), found("2027-01-05 03:00")], [None, None]);
