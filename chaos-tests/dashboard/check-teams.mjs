@@ -216,7 +216,7 @@ async function viewer(page, issuer) {
   await logIn(page, tokenOf('blue/vera'));
   await live(page);
   // The others sort and filter lists.
-  const actions = await tour(page, 'main :is(button, .button, form):not(thead *, .choice *)');
+  const actions = await tour(page, 'main :is(button, .button, form):not(thead *, .choice *, .time-range *)');
   check('a viewer logs in with a token, and is offered no action', !actions.length, actions.join());
   const { items } = await ask('GET', '/v1/audit?limit=1000');
   const denied = items.filter(({ actor, outcome, code }) => /bob|vera/.test(actor) && outcome === 'denied' && code === 82);

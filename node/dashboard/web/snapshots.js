@@ -142,7 +142,7 @@ function backupList() {
       h('td', {}, mayReplace(guest) && h('div', { class: 'buttons' }, replaceButton(target, backup, guest)))));
     return h('section', { key: 'latest', 'aria-labelledby': 'latest' }, h('h2', { id: 'latest' }, 'Latest backups'),
       view.failures.map((failure) => failed(failure)),
-      rows && (rows.length ? table(['Time', 'Consistency', ''], rows) : h('p', { class: 'empty' }, 'No backups of this VM were found.')),
+      rows && (rows.length ? table(['Time', 'Consistency', ''], rows, []) : h('p', { class: 'empty' }, 'No backups of this VM were found.')),
       h('div', { key: 'read', class: 'buttons' }, button(own ? 'Refresh backups' : 'Show backups', read),
         h('span', { class: 'hint', role: 'status' }, view.isReading ? 'Reading the targets…' : '')));
   };

@@ -107,7 +107,7 @@ fn an_administrator_gets_into_debian_through_its_agent_while_it_migrates_long_fo
         format!("{rounds}\n0\n")
     );
     let audit = cluster
-        .command(0, "audit list -o json")
+        .command(0, "audit -o json")
         .output()
         .unwrap()
         .stdout;
