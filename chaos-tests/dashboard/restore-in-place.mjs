@@ -12,7 +12,7 @@ import { HOSTILE, audit, check, open, press, shows } from './page.mjs';
 export async function checkRestoreInPlace(context, address, name, target) {
   await until('the cluster has feature level 5', async () => (await ask('GET', '/v1/cluster')).feature_level >= 5);
   const show = () => ask('GET', `/v1/guests/${name}`);
-  const before = await show(), volume = `/v1/volumes/${before.disks[0].volume.id}`;
+  const before = await show();
   const page = await open(context, address, `#/guests/${name}/snapshots`);
   const restore = () => page.getByRole('button', { name: `Restore in place: ${name} from` }).first().click();
 
@@ -22,13 +22,14 @@ export async function checkRestoreInPlace(context, address, name, target) {
   await shows(page, 'tbody td', HOSTILE);
   check('the description of a snapshot stays text', !(await page.locator('tbody img').count()));
 
-  const { file } = await ask('GET', volume);
+  const jobs = async () => (await ask('GET', '/v1/jobs')).items;
+  const earlier = new Set((await jobs()).map((job) => job.id));
   await press(page, 'Show backups');
   await restore();
   await shows(page, 'dialog', before.intent === 'running' ? 'its power is cut' : 'stays stopped');
   await audit(page, 'the confirmation of a restore in place');
   await press(page, 'Discard data and restore');
-  await until('the disk is replaced', async () => (await ask('GET', volume)).file !== file);
+  await until('the disk is replaced', async () => (await jobs()).some((job) => !earlier.has(job.id) && job.state === 'succeeded'));
   await until('the VM has its run state again', async () => (await show()).state === before.state);
   const identity = ({ id, networks, disks }) => JSON.stringify([id, networks.map((nic) => nic.mac), disks.map((disk) => disk.volume)]);
   check('a restore in place keeps the ID, the addresses and the volumes', identity(await show()) === identity(before));
