@@ -106,11 +106,7 @@ fn an_administrator_gets_into_debian_through_its_agent_while_it_migrates_long_fo
         exec(&cluster, "wc -l </run/rounds; ls -A /srv | grep -c partial").1,
         format!("{rounds}\n0\n")
     );
-    let audit = cluster
-        .command(0, "audit -o json")
-        .output()
-        .unwrap()
-        .stdout;
+    let audit = cluster.command(0, "audit -o json").output().unwrap().stdout;
     let audit = String::from_utf8_lossy(&audit);
     assert!(
         audit.contains("command sh") && audit.contains("file /srv/sent"),
