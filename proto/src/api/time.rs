@@ -42,17 +42,19 @@ impl FromStr for Time {
     type Err = ParseTimeError;
 
     fn from_str(text: &str) -> Result<Self, ParseTimeError> {
-        // The format is fixed, so a text is valid exactly if the parsed time is written in the same
-        // way.
-        let civil = text.strip_suffix('Z').ok_or(ParseTimeError)?;
-        let civil: DateTime = civil.parse().map_err(|_| ParseTimeError)?;
-        let millis = civil.duration_since(EPOCH).as_millis();
+        // Any offset and precision of RFC 3339 is read. A `jiff::Timestamp` cannot hold the last day of 9999.
+        let since_epoch = match text
+            .strip_suffix('Z')
+            .filter(|civil| civil.contains(':') && !civil.contains('+'))
+        {
+            Some(civil) => civil
+                .parse()
+                .map(|time: DateTime| time.duration_since(EPOCH)),
+            None => text.parse().map(jiff::Timestamp::as_duration),
+        };
+        let millis = since_epoch.map_err(|_| ParseTimeError)?.as_millis();
         let millis = u64::try_from(millis).map_err(|_| ParseTimeError)?;
-        let time = Self(Timestamp::from_millis(millis));
-        match time.to_string() == text {
-            true => Ok(time),
-            false => Err(ParseTimeError),
-        }
+        Ok(Self(Timestamp::from_millis(millis)))
     }
 }
 
