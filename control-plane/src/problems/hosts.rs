@@ -54,8 +54,9 @@ pub fn findings(node: &Node, facts: &HostFacts, now: Timestamp) -> Vec<HostFindi
             let estimate = facts.full_at.get(pool).map(|new| {
                 // Each change is a log entry, so one of less than a quarter of the remaining time is not reported.
                 let tolerance = (millis_between(now, *new) / 4).max(MIN_ESTIMATE_CHANGE_MS);
-                let is_close =
-                    |old: &Timestamp| old.as_millis().abs_diff(new.as_millis()) < tolerance;
+                let is_close = |old: &Timestamp| {
+                    *old > now && old.as_millis().abs_diff(new.as_millis()) < tolerance
+                };
                 full_at(node, *pool).filter(is_close).unwrap_or(*new)
             });
             found.extend(estimate.map(|at| HostFinding::PoolFullAt(Box::new((*pool, at)))));

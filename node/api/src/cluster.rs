@@ -139,6 +139,11 @@ pub trait Cluster: Images + super::Backups + super::Notifications {
     /// Reads the stored history from the nodes that respond.
     fn stored_history(&self, query: HistoryQuery) -> BoxFuture<'_, StoredHistory>;
 
+    /// Has a node hand over what only it may have, before it is removed. Returns a warning if it has not.
+    fn prepare_removal(&self, _node: NodeId) -> BoxFuture<'_, Option<String>> {
+        Box::pin(std::future::ready(None))
+    }
+
     /// Sends a command in JSON to a VM's guest agent, at most once.
     fn agent_command(
         &self,

@@ -193,14 +193,6 @@ impl Node {
             tokens: opened.tokens,
             log: log.clone(),
         });
-        let leaving = Arc::new(Leaving {
-            me: id,
-            name: name.clone(),
-            replica: replica.clone(),
-            log: log.clone(),
-            membership: membership.clone(),
-            key: key.clone(),
-        });
         let images = Images::new(
             id,
             replica.clone(),
@@ -282,6 +274,15 @@ impl Node {
             log.clone(),
             peers.clone(),
         );
+        let leaving = Arc::new(Leaving {
+            me: id,
+            name: name.clone(),
+            replica: replica.clone(),
+            log: log.clone(),
+            membership: membership.clone(),
+            key: key.clone(),
+            archive: archive.clone(),
+        });
         let peer_rpc = Arc::new(PeerRpc {
             archive,
             prepared_memory,

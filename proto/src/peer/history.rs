@@ -16,6 +16,8 @@ pub enum HistoryRequest {
     Read(HistoryQuery),
     /// Merge this file of a series into the receiver's: `Done` once that is durable.
     Merge(SeriesId, Vec<u8>),
+    /// The receiver is about to be removed: `Done` once the keepers that follow it have all its files.
+    HandOver,
 }
 
 /// What has a history.

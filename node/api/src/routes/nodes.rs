@@ -133,6 +133,11 @@ pub(in super::super) async fn remove(
     requester: Requester,
     _: NoBody,
 ) -> Result<Response, ApiError> {
+    if let Ok(node) = api.look(|state| find::node(state, &name).map(|node| node.id))
+        && let Some(warning) = api.cluster.prepare_removal(node).await
+    {
+        api.access.warn(warning);
+    }
     api.change_object::<Node>(&requester.request(&query.force), |state| {
         let node = find::node_or_admitted(state, &name)?;
         Ok(Decision::again(state.removal(node, query.force)))

@@ -24,6 +24,17 @@ struct Slot {
 }
 
 impl Slot {
+    /// Returns by how much its covered time has grown.
+    fn add(&mut self, length_ms: u32, step: u32, values: [u64; 7]) -> u32 {
+        let before = self.covered_ms;
+        let share = length_ms as f32 / (before + length_ms).max(1) as f32;
+        for (mean, value) in self.values.iter_mut().zip(values) {
+            *mean += (value as f32 - *mean) * share;
+        }
+        self.covered_ms = (before + length_ms).min(step * 1000);
+        self.covered_ms.saturating_sub(before)
+    }
+
     /// `None` for one that is empty or damaged.
     fn decode(bytes: &[u8; SLOT_BYTES]) -> Option<Self> {
         let words = bytes.as_chunks::<4>().0;
@@ -62,40 +73,63 @@ impl SeriesFile {
         options.open(path).map(Self)
     }
 
-    /// Adds the averages of an interval of `length_ms` around `at`, in seconds since 1970.
-    pub(super) fn add(&self, at: u64, length_ms: u32, values: [u64; 7]) -> io::Result<()> {
-        self.update(at, at, |slot, step| {
-            let share = length_ms as f32 / (slot.covered_ms + length_ms).max(1) as f32;
-            for (mean, value) in slot.values.iter_mut().zip(values) {
-                *mean += (value as f32 - *mean) * share;
-            }
-            slot.covered_ms = (slot.covered_ms + length_ms).min(step * 1000);
-        })
+    /// Adds the averages of an interval, in milliseconds since 1970. One that is mostly covered already is ignored, because it
+    /// can arrive both from its node and in a merged file, or again after a failure.
+    pub(super) fn add(&self, began_ms: u64, length_ms: u32, values: [u64; 7]) -> io::Result<()> {
+        let (ended_ms, step_ms) = (
+            began_ms + u64::from(length_ms),
+            u64::from(TIERS[0].0) * 1000,
+        );
+        let (mut changes, mut new_ms) = (Vec::new(), 0);
+        for number in began_ms / step_ms..ended_ms.div_ceil(step_ms) {
+            let (from, to) = (number * step_ms, (number + 1) * step_ms);
+            let part_ms = (ended_ms.min(to) - began_ms.max(from)) as u32;
+            let (offset, mut slot) = self.allocate(0, from / 1000)?;
+            new_ms += slot.add(part_ms, TIERS[0].0, values);
+            changes.push((offset, slot));
+        }
+        if new_ms * 2 < length_ms {
+            return Ok(());
+        }
+        for (tier, (step, _)) in TIERS.into_iter().enumerate().skip(1) {
+            let (offset, mut slot) = self.allocate(tier, began_ms.midpoint(ended_ms) / 1000)?;
+            slot.add(length_ms, step, values);
+            changes.push((offset, slot));
+        }
+        (changes.iter()).try_for_each(|(offset, slot)| self.0.write_all_at(&slot.encode(), *offset))
     }
 
+    /// Marks `at` in each tier that reaches back to it from `now`.
     pub(super) fn mark(&self, at: u64, now: u64, bits: u8) -> io::Result<()> {
-        self.update(at, now, |slot, _| slot.marks |= bits)
-    }
-
-    /// Changes the slot of `at` in each tier that reaches back to it from `now`.
-    fn update(&self, at: u64, now: u64, change: impl Fn(&mut Slot, u32)) -> io::Result<()> {
         for (tier, (step, count)) in TIERS.into_iter().enumerate() {
-            if now.saturating_sub(at) >= u64::from(step * (count - 1)) {
-                continue;
+            if now.saturating_sub(at) < u64::from(step * (count - 1)) {
+                let (offset, mut slot) = self.allocate(tier, at)?;
+                slot.marks |= bits;
+                self.0.write_all_at(&slot.encode(), offset)?;
             }
-            let number = (at / u64::from(step)) as u32;
-            let (offset, mut bytes) = (offset(tier, number % count), [0; SLOT_BYTES]);
-            // An unreadable slot is replaced.
-            let _ = self.0.read_at(&mut bytes, offset);
-            let old = Slot::decode(&bytes).filter(|slot| slot.number == number);
-            let mut slot = old.unwrap_or(Slot {
-                number,
-                ..Slot::default()
-            });
-            change(&mut slot, step);
-            self.0.write_all_at(&slot.encode(), offset)?;
         }
         Ok(())
+    }
+
+    /// The offset and the content of the slot for `at`, in seconds. A full disk fails here, before any tier has changed.
+    fn allocate(&self, tier: usize, at: u64) -> io::Result<(u64, Slot)> {
+        let (step, count) = TIERS[tier];
+        let number = (at / u64::from(step)) as u32;
+        let (offset, mut bytes) = (offset(tier, number % count), [0; SLOT_BYTES]);
+        // An unreadable slot is replaced.
+        let _ = self.0.read_at(&mut bytes, offset);
+        let old = Slot::decode(&bytes);
+        if old.is_none() {
+            self.0.write_all_at(&[0; SLOT_BYTES], offset)?;
+        }
+        let empty = Slot {
+            number,
+            ..Slot::default()
+        };
+        Ok((
+            offset,
+            old.filter(|slot| slot.number == number).unwrap_or(empty),
+        ))
     }
 
     /// The points of a query that have samples or marks.
@@ -218,11 +252,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let series = file(&dir, "a");
         for at in (NOW - 730 * DAY..NOW - 3600).step_by(14_400) {
-            series.add(at, 10_000, [(NOW - at) / DAY; 7]).unwrap();
+            series
+                .add(at * 1000, 10_000, [(NOW - at) / DAY; 7])
+                .unwrap();
         }
         for at in (NOW - 3600..NOW).step_by(10) {
             series
-                .add(at, 10_000, [if at % 20 == 0 { 1000 } else { 0 }; 7])
+                .add(at * 1000, 10_000, [if at % 20 == 0 { 1000 } else { 0 }; 7])
                 .unwrap();
         }
         assert_eq!(read(&series, NOW - 40, NOW, 360), [1000, 0, 1000, 0]);
@@ -240,15 +276,15 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let series = file(&dir, "a");
         for at in (NOW - 600..NOW).step_by(10) {
-            series.add(at, 10_000, [7; 7]).unwrap();
+            series.add(at * 1000, 10_000, [7; 7]).unwrap();
         }
-        for wrong in [0, 86, NOW + 7200 * 5000 - 10] {
-            series.add(wrong, 10_000, [999; 7]).unwrap();
+        for wrong in [0, 80, NOW + 7200 * 5000 - 10] {
+            series.add(wrong * 1000, 10_000, [999; 7]).unwrap();
         }
         let damaged = offset(0, ((NOW - 300) / 10 % 720) as u32);
         series.0.write_all_at(&[0x55], damaged + 9).unwrap();
         assert_eq!(read(&series, NOW - 600, NOW, 360), [7; 58]);
-        series.add(NOW - 300, 10_000, [7; 7]).unwrap();
+        series.add((NOW - 300) * 1000, 10_000, [7; 7]).unwrap();
         series.0.set_len(offset(1, 0) + 3).unwrap();
         assert_eq!(read(&series, NOW - 600, NOW, 360), [7; 59]);
     }
@@ -257,10 +293,10 @@ mod tests {
     fn a_merge_fills_gaps_and_keeps_marks() {
         let dir = tempfile::tempdir().unwrap();
         let [one, other] = ["a", "b"].map(|name| file(&dir, name));
-        one.add(NOW - 30, 10_000, [1; 7]).unwrap();
+        one.add((NOW - 30) * 1000, 10_000, [1; 7]).unwrap();
         one.mark(NOW - 20, NOW, 4).unwrap();
-        other.add(NOW - 20, 10_000, [2; 7]).unwrap();
-        other.add(NOW - 30 + 7200, 10_000, [9; 7]).unwrap();
+        other.add((NOW - 20) * 1000, 10_000, [2; 7]).unwrap();
+        other.add((NOW - 30 + 7200) * 1000, 10_000, [9; 7]).unwrap();
         one.merge(&other.content().unwrap(), NOW).unwrap();
         let query = HistoryQuery::new(Vec::new(), (NOW - 60, NOW), NOW, 360);
         let points = one.read(&query).unwrap().into_iter();
@@ -268,6 +304,31 @@ mod tests {
             Vec::from_iter(points.map(|it| (it.values[0], it.marks))),
             [(1, 0), (2, 4)]
         );
+    }
+
+    #[test]
+    fn samples_that_arrive_in_a_file_and_again_from_their_node_count_once() {
+        let dir = tempfile::tempdir().unwrap();
+        let [old, new] = ["a", "b"].map(|name| file(&dir, name));
+        let send = |to: &SeriesFile, delay_ms: u64| {
+            for at in (NOW - 600..NOW - 100).step_by(10) {
+                to.add(at * 1000 + 4900 + delay_ms, 10_000, [7; 7]).unwrap();
+            }
+        };
+        send(&old, 0);
+        new.merge(&old.content().unwrap(), NOW).unwrap();
+        send(&new, 300);
+        for age in [3600, DAY, 7 * DAY, 300 * DAY] {
+            let points = new
+                .read(&HistoryQuery::new(Vec::new(), (NOW - age, NOW), NOW, 4))
+                .unwrap();
+            let covered_ms: u64 = points.iter().map(|point| point.covered_ms).sum();
+            // The last one may count again, because its slot is half empty.
+            assert!(
+                (500_000..=510_000).contains(&covered_ms),
+                "{age}: {covered_ms}"
+            );
+        }
     }
 
     #[test]

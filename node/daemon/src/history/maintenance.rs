@@ -2,19 +2,21 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use godwit_control_plane::state::State;
 use godwit_proto::api::MarkKind;
 use godwit_proto::cluster::{ObjectRef, OperationRecord, OperationType};
-use godwit_proto::codes::CodedError;
-use godwit_proto::id::OperationId;
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::id::{NodeId, OperationId};
 use godwit_proto::peer::{HistoryRequest, SeriesId};
+use tokio::time::timeout;
 
 use super::file::SeriesFile;
 use super::keepers::{Keepers, exists};
-use super::{Archive, create, list};
+use super::{Archive, HANDOVER_TIMEOUT, create, list};
 use crate::host::clock::{boot_time, now_millis};
 use crate::host::poll::next_poll;
 use crate::vms::processes::ended_logs::EndedLogs;
@@ -122,19 +124,56 @@ impl Archive {
             return Ok(are_up || !is_needed);
         }
         tokio::time::sleep(HANDOVER_PAUSE).await;
-        let name = series.to_string();
-        let path = self.dir.join(&name);
-        let content = self
-            .with_files(move |dir| SeriesFile::open(&dir.join(name), false)?.content())
-            .await?;
-        for node in others {
-            self.call(node, HistoryRequest::Merge(series, content.clone()))
-                .await?;
-        }
+        self.merge_into(&others, series).await?;
         if !is_keeper {
+            let path = self.dir.join(series.to_string());
             self.with_files(move |_| fs::remove_file(path)).await?;
         }
         Ok(true)
+    }
+
+    /// Has a node that is about to be removed copy its files to others. Otherwise two removals in a row could take both copies
+    /// of a series. Returns a warning if that has failed, which does not prevent the removal.
+    pub(crate) async fn prepare_removal(&self, node: NodeId) -> Option<String> {
+        let is_keeper =
+            |state: &State| state.has_level_5() && state.holds_lease(node) && !node.is_worker();
+        self.log.with_state(is_keeper).then_some(())?;
+        let error = self.call(node, HistoryRequest::HandOver).await.err()?;
+        Some(format!(
+            "the node has not handed over its load history ({error}); wait a minute before you remove another node, so that the \
+             remaining copies are duplicated"
+        ))
+    }
+
+    /// Merges each file into those of the nodes that are up and would keep it without this one.
+    pub(super) async fn hand_over_all(&self) -> Result<(), CodedError> {
+        let all = async {
+            for series in self.with_files(list).await? {
+                let successors = self.log.with_state(|state| {
+                    let mut keepers = Keepers::of_cluster(state);
+                    keepers
+                        .0
+                        .retain(|node| *node != self.me && state.holds_lease(*node));
+                    exists(state, series).then(|| keepers.of(series))
+                });
+                self.merge_into(&successors.unwrap_or_default(), series)
+                    .await?;
+            }
+            Ok(())
+        };
+        let late = |_| Err(CodedError::new(ErrorCode::TimedOut, "it takes too long"));
+        timeout(HANDOVER_TIMEOUT, all).await.unwrap_or_else(late)
+    }
+
+    async fn merge_into(&self, nodes: &[NodeId], series: SeriesId) -> Result<(), CodedError> {
+        let read =
+            move |dir: &Path| SeriesFile::open(&dir.join(series.to_string()), false)?.content();
+        let content = self.with_files(read).await?;
+        for node in nodes {
+            self.call(*node, HistoryRequest::Merge(series, content.clone()))
+                .await?;
+        }
+        Ok(())
     }
 
     async fn clean_up(&self, logs: EndedLogs) {

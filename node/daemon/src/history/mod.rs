@@ -3,7 +3,7 @@
 //! ```text
 //! a VM's node -- Record --> its two keepers, wherever the VM runs
 //! the API's node -- Read --> all keepers, and merges their points
-//! a keeper -- Merge --> the keepers of its files, when the nodes have changed
+//! a keeper -- Merge --> the keepers of its files, when the nodes have changed, and before it is removed
 //! ```
 
 mod file;
@@ -36,6 +36,8 @@ use crate::threads::run_blocking;
 
 /// How long a node may take for a request, its disk included.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the removal of a node waits for the handover of its files.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a read waits for one last node, whose series all have another copy.
 const LAST_NODE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Older measurements could overwrite newer ones in the finest tier.
@@ -93,6 +95,8 @@ impl Archive {
                 };
                 self.with_files(merge).await?;
             }
+            // Boxed, because it sends requests itself.
+            HistoryRequest::HandOver => Box::pin(self.hand_over_all()).await?,
             HistoryRequest::Read(query) => {
                 let points = self.with_files(move |dir| read(dir, &query)).await?;
                 return Ok(PeerResponse::Text(serde_json::to_string(&points).ok()));
@@ -162,13 +166,12 @@ impl Archive {
             true => peer_of(state, node),
             false => Err(CodedError::new(ErrorCode::NodeNotReady, "the node is down")),
         })?;
-        ask(
-            &self.peers,
-            &peer,
-            &PeerRequest::StoredHistory(Box::new(request)),
-            REQUEST_TIMEOUT,
-        )
-        .await
+        let limit = match request {
+            HistoryRequest::HandOver => HANDOVER_TIMEOUT + REQUEST_TIMEOUT,
+            _ => REQUEST_TIMEOUT,
+        };
+        let request = PeerRequest::StoredHistory(Box::new(request));
+        ask(&self.peers, &peer, &request, limit).await
     }
 
     async fn with_files<T: Send + 'static>(
@@ -197,14 +200,28 @@ fn create(dir: &Path, series: SeriesId) -> io::Result<SeriesFile> {
     open().or_else(|_| std::fs::create_dir_all(dir).and_then(|()| open()))
 }
 
-/// One file that cannot be written does not keep the others from it. Fails only if none can.
+/// One file that cannot be written does not keep the others from it. Fails if none can, or if space is lacking, so that the
+/// measurements are sent again.
 fn record(dir: &Path, measurements: &[Measurement], now_ms: u64) -> io::Result<()> {
-    let results = measurements.iter().map(|one| {
+    let errors = measurements.iter().filter_map(|one| {
         let length_ms = one.length_ms.min(MAX_LENGTH_MS);
-        let middle_ms = now_ms.saturating_sub(u64::from(one.age_ms + length_ms / 2));
-        create(dir, one.series)?.add(middle_ms / 1000, length_ms, one.values)
+        let began_ms = now_ms.saturating_sub(u64::from(one.age_ms + length_ms));
+        let added =
+            create(dir, one.series).and_then(|file| file.add(began_ms, length_ms, one.values));
+        added.err()
     });
-    results.reduce(Result::or).unwrap_or(Ok(()))
+    let errors = Vec::from_iter(errors);
+    let have_all_failed = errors.len() == measurements.len();
+    let is_full = |error: &io::Error| {
+        matches!(
+            error.kind(),
+            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
+        )
+    };
+    let error = errors
+        .into_iter()
+        .find(|error| have_all_failed || is_full(error));
+    error.map_or(Ok(()), Err)
 }
 
 fn list(dir: &Path) -> io::Result<Vec<SeriesId>> {
@@ -233,4 +250,28 @@ fn read(dir: &Path, query: &HistoryQuery) -> io::Result<Points> {
         (!points.is_empty()).then_some((name, points))
     });
     Ok(found.collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use godwit_proto::id::GuestId;
+
+    use super::*;
+
+    #[test]
+    fn a_batch_is_not_confirmed_if_one_of_its_files_lacks_space() {
+        let dir = tempfile::tempdir().unwrap();
+        let batch = [1, 2].map(|number| Measurement {
+            series: SeriesId::Guest(GuestId::from_bytes([number; 16])),
+            age_ms: 0,
+            length_ms: 10_000,
+            values: [1; 7],
+        });
+        let second = dir.path().join(batch[1].series.to_string());
+        std::os::unix::fs::symlink("/dev/full", &second).unwrap();
+        record(dir.path(), &batch, 1_800_000_000_000).unwrap_err();
+        std::fs::remove_file(&second).unwrap();
+        std::fs::create_dir(&second).unwrap();
+        record(dir.path(), &batch, 1_800_000_000_000).unwrap();
+    }
 }

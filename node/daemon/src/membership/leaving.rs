@@ -20,6 +20,7 @@ use godwit_proto::id::{NodeId, OperationId};
 use godwit_raft::Replica;
 
 use crate::consensus::cluster_log::ClusterLog;
+use crate::history::Archive;
 use crate::host::poll::next_poll;
 use crate::membership::ca_key::CaKey;
 use crate::membership::record::MembershipRecord;
@@ -55,6 +56,7 @@ pub(crate) struct Leaving {
     pub(crate) log: Arc<ClusterLog>,
     pub(crate) membership: Arc<Membership>,
     pub(crate) key: Arc<CaKey>,
+    pub(crate) archive: Arc<Archive>,
 }
 
 impl Leaving {
@@ -115,6 +117,9 @@ impl Leaving {
     }
 
     async fn take_out(&self) -> Result<(), CodedError> {
+        if let Some(warning) = self.archive.prepare_removal(self.me).await {
+            tracing::warn!("{warning}");
+        }
         let remove = NodeCommand::Remove {
             node: self.me,
             force: false,

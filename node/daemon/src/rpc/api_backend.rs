@@ -225,6 +225,10 @@ impl Cluster for ApiBackend {
         Box::pin(self.0.peer_rpc.archive.read(query))
     }
 
+    fn prepare_removal(&self, node: NodeId) -> BoxFuture<'_, Option<String>> {
+        Box::pin(self.0.peer_rpc.archive.prepare_removal(node))
+    }
+
     fn agent_command(
         &self,
         guest: GuestId,

@@ -118,7 +118,10 @@ impl Worker<'_> {
                 }
             },
             // The receiver drops the measurements of other nodes and their VMs.
-            PeerRequest::StoredHistory(request) => !matches!(**request, HistoryRequest::Merge(..)),
+            PeerRequest::StoredHistory(request) => matches!(
+                **request,
+                HistoryRequest::Record(_) | HistoryRequest::Read(_)
+            ),
             PeerRequest::Cancel { migration } => self.takes_part_in(*migration),
             PeerRequest::AwaitForecast { guest } => self.hosts(*guest),
             PeerRequest::AwaitMemory(copy) => self.hosts(copy.guest),

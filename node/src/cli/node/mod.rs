@@ -184,8 +184,7 @@ impl NodeArgs {
                     false => format!("Remove node {node}? It cannot rejoin with the same ID."),
                 })?;
                 let remove = session.client.delete::<Node>(&node).force(*force);
-                let changed = remove.raw().wait()?;
-                session.done(&changed, &format!("removed node {node}"))
+                session.submit(remove, &format!("removed node {node}"))
             }
         })
     }

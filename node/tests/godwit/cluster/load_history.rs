@@ -14,6 +14,38 @@ fn sampled(summary: &Value, kind: &str, name: &str) -> u64 {
 }
 
 #[test]
+fn the_history_survives_the_removal_of_both_of_its_keepers() {
+    let mut cluster = Cluster::of(3);
+    cluster.run(0, "cluster settings --rebalance-window 6");
+    let names = Vec::from_iter((0..4).map(|number| format!("vm{number}")));
+    for name in &names {
+        cluster.create_with(name, "heartbeat=1000", "--node a");
+    }
+    let top = |cluster: &Cluster| cluster.ask(0, "top --since 1h").document;
+    cluster.until("the VMs have stored samples", |cluster| {
+        let found = top(cluster);
+        names.iter().all(|name| sampled(&found, "guests", name) > 0)
+    });
+    // Node a would otherwise send its last hour again.
+    for name in &names {
+        cluster.run(0, &format!("vm stop {name} --force"));
+    }
+    cluster.restart(0);
+    cluster.until("node a has a leader", |cluster| {
+        cluster.ask(0, "node list").code == Some(0)
+    });
+    let before = top(&cluster);
+    for node in ["c", "b"] {
+        cluster.run(0, &format!("node drain {node}"));
+        cluster.run(0, &format!("node remove {node} --yes"));
+    }
+    let after = top(&cluster);
+    for name in &names {
+        assert!(sampled(&after, "guests", name) >= sampled(&before, "guests", name).max(1));
+    }
+}
+
+#[test]
 fn the_history_survives_a_migration_a_restart_and_a_lost_node() {
     let mut cluster = Cluster::of(3);
     // For a sample each second.

@@ -228,7 +228,7 @@ fn join_request(secret: [u8; 16]) -> JoinRequest {
 }
 
 /// The requests, and the outcome for each sender, in the order of [`ALL`].
-const TABLE: [(&str, &str); 65] = [
+const TABLE: [(&str, &str); 66] = [
     ("join", "xxxxx-+d"),
     ("raft append", "+vvmm-nv"),
     ("raft vote", "+vvmm-nv"),
@@ -266,6 +266,7 @@ const TABLE: [(&str, &str); 65] = [
     ("agent-command", "+++mm-nd"),
     ("history record", "+++mm-n+"),
     ("history merge", "+++mm-nd"),
+    ("history handover", "+++mm-nd"),
     ("read-image", "+++mm-n+"),
     ("read-volume", "+++mm-nd"),
     ("read-disk-lease", "+++mm-nd"),
@@ -412,6 +413,7 @@ fn request(
         "history record" => {
             PeerRequest::StoredHistory(Box::new(HistoryRequest::Record(Vec::new())))
         }
+        "history handover" => PeerRequest::StoredHistory(Box::new(HistoryRequest::HandOver)),
         "history merge" => {
             let merge = HistoryRequest::Merge(SeriesId::Guest(guest), Vec::new());
             PeerRequest::StoredHistory(Box::new(merge))

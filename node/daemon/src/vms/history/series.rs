@@ -6,6 +6,8 @@ use std::time::Duration;
 use godwit_proto::api::{GuestLoad, LoadSample};
 
 const KEPT: Duration = Duration::from_hours(1);
+/// A pool that is full, or would be before anyone reads the estimate, gets none.
+const MIN_ESTIMATE: Duration = Duration::from_secs(20);
 /// A pool that would last longer than this gets no estimate.
 const MAX_ESTIMATE: Duration = Duration::from_hours(365 * 24);
 /// The most samples in a response.
@@ -66,7 +68,7 @@ impl Series {
         let seconds = (total - used) as f64 * variance / covariance;
         Duration::try_from_secs_f64(seconds)
             .ok()
-            .filter(|left| covariance > 0.0 && *left < MAX_ESTIMATE)
+            .filter(|left| covariance > 0.0 && (MIN_ESTIMATE..MAX_ESTIMATE).contains(left))
     }
 
     /// The samples, merged so that there are at most [`MAX_POINTS`].

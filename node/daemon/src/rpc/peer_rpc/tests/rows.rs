@@ -39,7 +39,7 @@ pub(super) fn names(request: &PeerRequest) -> &'static [&'static str] {
         PeerRequest::SerialLog { .. } => &["serial-log"],
         PeerRequest::EndedSerialLog(_) => &["ended-serial-log"],
         PeerRequest::AgentCommand(_) => &["agent-command"],
-        PeerRequest::StoredHistory(_) => &["history record", "history merge"],
+        PeerRequest::StoredHistory(_) => &["history record", "history merge", "history handover"],
         PeerRequest::ReadImage { .. } => &["read-image"],
         PeerRequest::ReadVolume { .. } => &["read-volume"],
         PeerRequest::ReadDiskLease { .. } => &["read-disk-lease"],
