@@ -46,7 +46,7 @@ pub struct RetainedCopy {
 keywords! {
     /// Why a copy of a volume was replaced.
     pub enum RetentionReason {
-        /// The VM was rolled back to a snapshot.
+        /// The VM was rolled back to a snapshot, or restored in place from a backup.
         Rollback = "rollback",
         /// The replica was out of sync.
         Stale = "stale",

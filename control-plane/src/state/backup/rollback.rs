@@ -344,7 +344,7 @@ impl State {
         {
             result
                 .notes
-                .push("the old disks are deleted after a day, or at once if their pool is low on space; `godwit volume retained list` shows whether they are still recoverable".into());
+                .push("the old disks are deleted after a day, after three more rollbacks or restores, or at once if their pool is low on space; `godwit volume retained list` shows whether they are still recoverable".into());
         }
         self.release_volumes(context, job, sizes, names, None);
         for (volume, wanted) in job.volumes.iter().zip(counts) {

@@ -78,6 +78,14 @@ pub(crate) fn plan(
         let ((planned, damage), name) = match current.and_then(|disk| state.volume(disk.volume)) {
             // The job gives the new volume the name and the replicas that this one has by then.
             Some(volume) => {
+                if backup.id == Some(vm.id.to_string()) && volume.meta.name != attached.volume {
+                    return Err(unrelated_volume(
+                        vm,
+                        &new.id,
+                        &volume.meta.name,
+                        &attached.volume,
+                    ));
+                }
                 let planned = PlannedVolume {
                     pool: volume.pool,
                     size_bytes: saved.size_bytes,
@@ -110,6 +118,17 @@ pub(crate) fn plan(
         disks,
         details,
     })
+}
+
+/// A disk that was added after the backup may have taken the ID of one that was removed.
+fn unrelated_volume(vm: &Guest, disk: &str, current: &str, saved: &str) -> CodedError {
+    let text = format!(
+        "the restore would overwrite volume {current}, which is not in the backup: disk {disk} was volume {saved} then"
+    );
+    let name = &vm.meta.name;
+    CodedError::new(ErrorCode::WrongState, text).with_fix(format!(
+        "detach it with `godwit vm disk remove {name} {disk}`, which keeps its data, or restore the backup as a new VM"
+    ))
 }
 
 /// The backup's hardware, with the NICs, the UUID and the node selector of `vm`.

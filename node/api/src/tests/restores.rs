@@ -196,7 +196,7 @@ async fn a_restore_in_place_returns_the_hardware_and_keeps_the_identity() {
         let mut backups = world.fake.backups.lock().unwrap();
         let saved = &mut backups.get_mut(&backup_id(1)).unwrap().1.guest;
         (saved.vcpus, saved.labels) = (2, [("old".into(), "label".into())].into());
-        (saved.disks[0].slot, saved.disks[0].volume) = (Some(4), "red/other".into());
+        saved.disks[0].slot = Some(4);
         let nic = &mut saved.networks[0];
         (nic.network, nic.mac, nic.slot) = ("gone".into(), None, Some(9));
     }
@@ -230,6 +230,21 @@ async fn a_restore_in_place_returns_the_hardware_and_keeps_the_identity() {
         notes.contains("(vcpus)") && !notes.contains("another VM"),
         "{notes}"
     );
+}
+
+#[tokio::test]
+async fn a_restore_in_place_does_not_overwrite_a_volume_that_has_taken_the_id_of_a_disk() {
+    let world = idle_world().await;
+    let id = world.get(DB).await.ok()["id"].as_str().map(str::to_owned);
+    {
+        let mut backups = world.fake.backups.lock().unwrap();
+        let saved = &mut backups.get_mut(&backup_id(1)).unwrap().1;
+        (saved.id, saved.guest.disks[0].volume) = (id, "red/removed".into());
+    }
+    let request = json!({"backup": backup_id(1), "replace": true});
+    let response = world.post(RESTORE, request).await;
+    assert_eq!(response.status, 409, "{}", response.body);
+    assert!(response.body.to_string().contains("vm disk remove red/db"));
 }
 
 #[tokio::test]

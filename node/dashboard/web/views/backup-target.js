@@ -39,7 +39,7 @@ export function replaceButton(target, backup, guest) {
         backup.source.vm_id !== guest.id && 'This backup was taken of a VM with another ID.',
         `${guest.name} gets the disks and the hardware that the backup has from ${dateTime(backup.time)}, and keeps its name, addresses, policies and volume names.`,
         guest.intent === 'running' ? 'It keeps running while the backup is read. Then its power is cut, and it starts again.' : 'It stays stopped.',
-        'Its current disks are retained for a day, or less if their pool is low on space. A disk that the backup lacks is only detached.',
+        'Its current disks are retained for a day, but only if their pool has space, and for at most three restores. A disk that the backup lacks is only detached.',
       ].filter(Boolean).join(' '),
     });
     if (sure !== null) await startJob(`/v1/backup-targets/${encodeURIComponent(target)}/restore`, { backup: backup.id, name: guest.name, replace: true });

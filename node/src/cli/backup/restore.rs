@@ -103,7 +103,8 @@ fn question(vm: &Guest, backup: &Backup) -> String {
         _ => "",
     };
     format!(
-        "VM {} gets the disks and the hardware of {}{origin}.{restart} Discard its current data?",
+        "VM {} gets the disks and the hardware of {}{origin}.{restart} Its current disks are retained for a day, but only if their pool has \
+         space, and for at most three restores. Discard its current data?",
         vm.name,
         select::describe(backup)
     )
