@@ -93,7 +93,7 @@ impl Client {
                 Ok(Some(Ok(frame))) => frame.into_data().unwrap_or_default(),
                 _ => {
                     let text = format!("the copy was interrupted after {size} bytes");
-                    let fix = "check that the VM and its guest agent are running; the log of the API's node has the cause";
+                    let fix = "the file was truncated, the VM or its agent has stopped, or your roles have changed; the log of the API's node says which";
                     return Err(Error::not_sent(
                         CodedError::new(ErrorCode::WrongState, text).with_fix(fix),
                     ));

@@ -138,7 +138,9 @@ pub(crate) async fn admit(
     };
     // A session that did not open has read nothing, and `vm ssh` tries several times a second while a VM boots.
     let is_failed_session = outcome == AuditOutcome::Failed && method == Method::GET;
-    let begun = lock(&access.record).take().filter(|_| !is_failed_session);
+    // An attempt to read a guest's file shows whether that exists.
+    let begun = lock(&access.record).take();
+    let begun = begun.filter(|record| !is_failed_session || record.destination.is_some());
     if let Some(begun) =
         begun.or_else(|| (outcome == AuditOutcome::Denied).then(|| record(outcome)))
     {

@@ -218,7 +218,7 @@ impl Access {
         saw_quorum.elapsed() < WITHOUT_QUORUM
     }
 
-    pub(super) fn check_current(&self) -> Result<(), CodedError> {
+    pub(crate) fn check_current(&self) -> Result<(), CodedError> {
         match self.is_current() {
             true => Ok(()),
             false => Err(

@@ -80,7 +80,7 @@ impl OpenFile {
 
 impl Drop for OpenFile {
     fn drop(&mut self) {
-        let (agent, arguments) = (self.agent.clone(), json!({"handle": self.handle}));
+        let (agent, arguments) = (self.agent.for_cleanup(), json!({"handle": self.handle}));
         if self.is_open {
             tokio::spawn(async move { agent.attempt("guest-file-close", arguments).await });
         }
@@ -125,6 +125,11 @@ impl Download {
         if length > count || part["count"] != length || (length == 0 && part["eof"] != true) {
             return Err(file.agent.lost());
         }
+        // A file in /sys also ends before its size, but keeps that.
+        if length == 0 && self.size.is_some() && self.size != Some(file.seek(0, "end").await?) {
+            let text = "the file was truncated while it was copied";
+            return Err(CodedError::new(ErrorCode::Conflict, text).with_fix("copy it again"));
+        }
         self.file.offset += length;
         if self.size.is_none() && self.file.offset > MAX_UNSIZED_BYTES {
             return Err(CodedError::new(
@@ -157,13 +162,18 @@ impl Upload {
             .rsplit_once('/')
             .filter(|_| target.len() <= MAX_PATH_BYTES);
         let path = format!("{}/{partial}", directory.ok_or_else(|| agent.lost())?.0);
-        let temporary = Temporary(agent.clone(), Some(path.clone()));
+        let temporary = Temporary(agent.for_cleanup(), Some(path.clone()));
         let file = OpenFile::new(agent, &path, "r+b").await?;
         Ok(Self {
             file,
             temporary,
             target,
         })
+    }
+
+    /// The path that it will have.
+    pub(crate) fn target(&self) -> &str {
+        &self.target
     }
 
     pub(crate) async fn write(&mut self, mut bytes: &[u8]) -> Result<(), CodedError> {

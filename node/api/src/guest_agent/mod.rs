@@ -11,12 +11,15 @@ mod tests;
 use std::sync::Arc;
 use std::time::Duration;
 
+use godwit_proto::cluster::Guest;
 use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::id::GuestId;
 use godwit_proto::process::AgentReply;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::BoxFuture;
+use crate::service::Api;
 
 /// How long a command waits for a VM that is paused, or for an agent that is in use or does not respond.
 const UNAVAILABLE_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 15 });
@@ -33,14 +36,28 @@ pub(crate) struct Agent {
     /// The VM's name.
     pub(crate) vm: String,
     pub(crate) transport: Arc<Transport>,
+    /// The request for which commands are sent, and its VM. A long copy ends when its caller's role does.
+    pub(crate) request: Option<(Api, GuestId)>,
 }
 
 impl Agent {
+    /// For closing and deleting what a request has left, also after its caller has lost the role.
+    fn for_cleanup(&self) -> Self {
+        Self {
+            request: None,
+            ..self.clone()
+        }
+    }
+
     /// Sends a command at most once. `None` if it is unknown whether the agent has carried it out.
     async fn attempt(&self, command: &str, arguments: Value) -> Result<Option<Value>, CodedError> {
         let request = json!({"execute": command, "arguments": arguments}).to_string();
         let (started, mut pause, vm) = (Instant::now(), FIRST_PAUSE, &self.vm);
+        let mut was_unresponsive = false;
         loop {
+            if let Some((api, _)) = &self.request {
+                api.access.check_current()?;
+            }
             let (text, fix) = match (self.transport)(request.clone()).await? {
                 AgentReply::Returned(value) => return Ok(Some(value)),
                 AgentReply::Lost => return Ok(None),
@@ -51,16 +68,23 @@ impl Agent {
                                `godwit vm console` or `godwit vm rescue`";
                     return Err(CodedError::new(ErrorCode::WrongState, text).with_fix(fix));
                 }
-                AgentReply::NotSent => (
+                // Requests that wait for an unresponsive agent find it in use by each other.
+                AgentReply::NotSent if !was_unresponsive => (
                     format!("VM {vm} is paused or starting, or its guest agent is in use"),
                     "check the VM with `godwit vm show`, and try again",
                 ),
-                AgentReply::Unresponsive => (
-                    format!("the guest agent of VM {vm} does not respond"),
-                    "check the guest with `godwit vm console`, or boot a rescue system with `godwit vm rescue`",
-                ),
+                AgentReply::NotSent | AgentReply::Unresponsive => {
+                    was_unresponsive = true;
+                    (
+                        format!("the guest agent of VM {vm} does not respond"),
+                        "check the guest with `godwit vm console`, or boot a rescue system with `godwit vm rescue`",
+                    )
+                }
             };
             if started.elapsed() >= UNAVAILABLE_TIMEOUT {
+                if let Some((api, guest)) = &self.request {
+                    api.look(|state| state.guest(*guest).map_or(Ok(()), check_reachable))?;
+                }
                 return Err(CodedError::new(ErrorCode::WrongState, text).with_fix(fix));
             }
             sleep(pause).await;
@@ -117,4 +141,30 @@ impl Agent {
             .decode(text.as_bytes())
             .map_err(|_| self.lost())
     }
+}
+
+/// Fails if the VM's configuration or state keeps its agent from responding.
+pub(crate) fn check_reachable(guest: &Guest) -> Result<(), CodedError> {
+    let name = &guest.meta.name;
+    let (found, fix) = if guest.ownership.hosts().next().is_none() {
+        (
+            "is not running",
+            format!("start it with `godwit vm start {name}`"),
+        )
+    } else if !guest.template.guest_agent {
+        (
+            "has no channel for a guest agent",
+            format!(
+                "run `godwit vm set {name} --guest-agent on`, and then `godwit vm reboot {name}`"
+            ),
+        )
+    } else if guest.controls.is_paused {
+        (
+            "is paused",
+            format!("resume it with `godwit vm resume {name}`"),
+        )
+    } else {
+        return Ok(());
+    };
+    Err(CodedError::new(ErrorCode::WrongState, format!("VM {name} {found}")).with_fix(fix))
 }

@@ -96,6 +96,7 @@ fn agent(alter: fn(&str, usize, Value) -> AgentReply) -> (Agent, Arc<Mutex<Guest
         Agent {
             vm: "web".into(),
             transport: Arc::new(transport),
+            request: None,
         },
         guest,
     )
@@ -201,4 +202,23 @@ async fn a_command_is_never_started_twice_and_an_agent_that_lies_is_noticed() {
         _ => AgentReply::Returned(value),
     });
     download(&short, "/bin/sh").await.unwrap_err();
+}
+
+#[tokio::test]
+async fn a_file_that_shrinks_while_it_is_read_is_no_complete_copy() {
+    let (agent, _) = agent(honest);
+    let source = tempfile::NamedTempFile::new().unwrap();
+    source.as_file().set_len(3 * PART_BYTES as u64).unwrap();
+    let path = source.path().to_str().unwrap();
+    let mut file = Download::open(&agent, path).await.unwrap();
+    file.next().await.unwrap();
+    source.as_file().set_len(0).unwrap();
+    assert!(file.next().await.unwrap_err().message.contains("truncated"));
+    // This claims a page, and has a few bytes.
+    assert!(
+        !download(&agent, "/sys/devices/system/cpu/online")
+            .await
+            .unwrap()
+            .is_empty()
+    );
 }

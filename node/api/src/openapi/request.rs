@@ -68,7 +68,7 @@ impl Argument for axum::extract::Request {}
 impl Argument for TimeLimit {}
 impl Argument for HeaderMap {}
 
-/// The content of a disk image.
+/// The content of a disk image, or of a file.
 impl Argument for Body {
     fn add_to(request: &mut Request, _: &mut Schemas) {
         request.body = Some(json!({"required": true, "content": {CONTENT: {}}}));

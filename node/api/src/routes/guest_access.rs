@@ -6,7 +6,6 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use axum::body::{Body, Bytes};
-use axum::extract::Request;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use data_encoding::BASE64;
@@ -101,18 +100,15 @@ async fn agent_of(api: &Api, name: &str, subject: &str) -> Result<Agent, CodedEr
         state.note_subject(subject);
         check_agent(state, guest).map(|()| (guest.id, guest.meta.name.clone()))
     })?;
-    let (cluster, access) = (api.cluster.clone(), api.access.clone());
+    let cluster = api.cluster.clone();
     let transport = move |command| -> BoxFuture<'static, _> {
-        let (cluster, allowed) = (cluster.clone(), access.check_current());
-        // A long copy ends when its caller's role does.
-        Box::pin(async move {
-            allowed?;
-            cluster.agent_command(guest, command).await
-        })
+        let cluster = cluster.clone();
+        Box::pin(async move { cluster.agent_command(guest, command).await })
     };
     Ok(Agent {
         vm,
         transport: Arc::new(transport),
+        request: Some((api.clone(), guest)),
     })
 }
 
@@ -124,28 +120,7 @@ fn check_agent(state: &Scoped<'_>, guest: &Guest) -> Result<(), CodedError> {
         );
         return Err(Requirement { level, feature }.error());
     }
-    let name = &guest.meta.name;
-    let (found, fix) = if guest.ownership.hosts().next().is_none() {
-        (
-            "is not running",
-            format!("start it with `godwit vm start {name}`"),
-        )
-    } else if !guest.template.guest_agent {
-        (
-            "has no channel for a guest agent",
-            format!(
-                "run `godwit vm set {name} --guest-agent on`, and then `godwit vm reboot {name}`"
-            ),
-        )
-    } else if guest.controls.is_paused {
-        (
-            "is paused",
-            format!("resume it with `godwit vm resume {name}`"),
-        )
-    } else {
-        return Ok(());
-    };
-    Err(CodedError::new(WrongState, format!("VM {name} {found}")).with_fix(fix))
+    crate::guest_agent::check_reachable(guest)
 }
 
 /// The agent is written in C, and passes users and passwords to `chpasswd` as `USER:PASSWORD` lines.
@@ -171,7 +146,9 @@ async fn exec(
 ) -> Result<Response, ApiError> {
     let command = Vec::from_iter(request.command.iter().map(String::as_str));
     let executable = command.first().copied().unwrap_or_default();
-    let agent = agent_of(&api, &name, &format!("command {executable}")).await?;
+    // A whole command line in one word is a common mistake, and its arguments may be secret.
+    let first_word = executable.split_whitespace().next().unwrap_or_default();
+    let agent = agent_of(&api, &name, &format!("command {first_word}")).await?;
     check_text("command", executable, &[])?;
     if command.iter().any(|word| word.contains('\0')) {
         return Err(ApiError::invalid("an argument must not contain NUL"));
@@ -192,6 +169,14 @@ async fn exec(
     Ok(json(StatusCode::OK, &result))
 }
 
+/// The agent's own words for an unknown user are obscure.
+fn suggest_user(mut error: CodedError) -> CodedError {
+    if error.code() == RequestInvalid {
+        (error.fix).get_or_insert_with(|| "check that the guest has this user".into());
+    }
+    error
+}
+
 async fn set_password(
     api: Api,
     time: TimeLimit,
@@ -208,15 +193,10 @@ async fn set_password(
     time.lift();
     let arguments =
         json!({"username": user, "password": BASE64.encode(password.as_bytes()), "crypted": false});
-    let done = agent.call("guest-set-user-password", arguments).await;
-    done.map_err(|mut error| {
-        if error.code() == RequestInvalid {
-            error
-                .fix
-                .get_or_insert_with(|| "check that the guest has this user".into());
-        }
-        error
-    })?;
+    agent
+        .call("guest-set-user-password", arguments)
+        .await
+        .map_err(suggest_user)?;
     Ok(json(StatusCode::OK, &GuestUser { user }))
 }
 
@@ -233,7 +213,13 @@ async fn add_keys(
 ) -> Result<Response, ApiError> {
     let agent = agent_of(&api, &name, &format!("user {user}")).await?;
     check_text("user", &user, &[':', '\n', '\r'])?;
-    let keys = godwit_image::seed::public_keys(&keys).map_err(CodedError::from)?;
+    let keys = godwit_image::seed::public_keys(&keys).map_err(|error| {
+        // With its own code, a member of a project would not see the cause.
+        let error = CodedError::from(error);
+        let mut invalid = CodedError::new(RequestInvalid, error.message);
+        invalid.fix = error.fix;
+        invalid
+    })?;
     if keys.is_empty() {
         return Err(ApiError::invalid("there is no public key"));
     }
@@ -241,7 +227,8 @@ async fn add_keys(
     let arguments = json!({"username": user, "keys": keys, "reset": replace});
     agent
         .call("guest-ssh-add-authorized-keys", arguments)
-        .await?;
+        .await
+        .map_err(suggest_user)?;
     Ok(json(StatusCode::OK, &GuestUser { user }))
 }
 
@@ -287,7 +274,7 @@ async fn read_file(
             part = tokio::select! {
                 part = file.next() => part,
                 // Without an error, the body would end as if it were complete.
-                () = connection.stopped() => Err(CodedError::new(NodeNotReady, "the connection was closed")),
+                () = connection.stopped() => Err(CodedError::new(NodeNotReady, "the daemon is stopping, or the caller's roles have changed")),
             };
         }
     });
@@ -304,10 +291,9 @@ async fn write_file(
     time: TimeLimit,
     Name(name): Name,
     Query(query): Query<WriteQuery>,
-    request: Request,
+    mut body: Body,
 ) -> Result<Response, ApiError> {
-    let subject = format!("file {} {}", query.path, query.name);
-    let agent = agent_of(&api, &name, subject.trim_end()).await?;
+    let agent = agent_of(&api, &name, &format!("file {}", query.path)).await?;
     if !query.path.starts_with('/') || query.path.contains('\0') || query.name.contains(['/', '\0'])
     {
         return Err(ApiError::invalid(
@@ -321,7 +307,8 @@ async fn write_file(
     connection.stream()?;
     time.lift();
     let mut file = Upload::begin(&agent, &query.path, &query.name).await?;
-    let (mut body, mut pending) = (request.into_body(), Vec::new());
+    api.look(|state| state.note_subject(&format!("file {}", file.target())));
+    let mut pending = Vec::new();
     loop {
         let frame = match timeout(UPLOAD_TIMEOUT, body.frame()).await {
             Ok(None) => break,

@@ -96,8 +96,23 @@ fn read(path: &Path) -> Result<Vec<u8>, CodedError> {
     })
 }
 
+const MAX_KEY_FILE_BYTES: u64 = 1 << 20;
+
 /// A file without a key is usually the result of a failed download.
 pub(crate) fn keys(path: &Path) -> Result<String, CodedError> {
+    if path
+        .metadata()
+        .is_ok_and(|file| file.len() > MAX_KEY_FILE_BYTES)
+    {
+        let text = format!(
+            "{} is too large for a file of SSH public keys",
+            path.display()
+        );
+        return Err(usage(
+            text,
+            "specify a file with a key, such as ~/.ssh/id_ed25519.pub",
+        ));
+    }
     let keys = text(path)?;
     let mut lines = keys.lines().map(str::trim);
     if lines.all(|line| line.is_empty() || line.starts_with('#')) {

@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, IsTerminal, Seek, Write};
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
@@ -10,6 +11,8 @@ use godwit_client::GuestPath;
 use godwit_proto::api::{Guest, GuestFile};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_system::size::bytes;
+use rustix::fs::{AtFlags, CWD, Mode, OFlags};
+use tempfile::TempPath;
 
 use crate::cli::common::error::usage;
 use crate::cli::common::find::Purpose;
@@ -148,32 +151,73 @@ impl Copy {
             .parent()
             .filter(|parent| !parent.is_empty())
             .unwrap_or(Path::new("."));
-        let mut builder = tempfile::Builder::new();
-        let mut partial = builder
-            .prefix(".godwit-")
-            .suffix(".partial")
-            .tempfile_in(directory)
-            .map_err(&unwritable)?;
+        let mut partial = Partial::new(directory).map_err(&unwritable)?;
         let client = &session.client;
-        let size_bytes = client.block_on(client.read_guest_file(&guest.id, path, &mut partial))?;
+        let size_bytes =
+            client.block_on(client.read_guest_file(&guest.id, path, &mut partial.file))?;
         if let Some(old) = old {
             use std::os::unix::fs::MetadataExt;
             // Only root can keep another user's ownership.
-            let _ = std::os::unix::fs::fchown(partial.as_file(), Some(old.uid()), Some(old.gid()));
+            let _ = std::os::unix::fs::fchown(&partial.file, Some(old.uid()), Some(old.gid()));
             let permissions = fs::Permissions::from_mode(old.mode() & 0o777);
             partial
-                .as_file()
+                .file
                 .set_permissions(permissions)
                 .map_err(&unwritable)?;
         }
-        partial.as_file().sync_all().map_err(&unwritable)?;
-        partial
-            .persist(&target)
-            .map_err(|error| unwritable(error.error))?;
+        partial.commit(directory, &target).map_err(&unwritable)?;
         Ok(GuestFile {
             path: target.display().to_string(),
             size_bytes,
         })
+    }
+}
+
+/// A download. Where the file system allows it, it has no name until it is complete, so that Ctrl-C leaves nothing.
+struct Partial {
+    file: File,
+    name: Option<TempPath>,
+}
+
+impl Partial {
+    fn names() -> tempfile::Builder<'static, 'static> {
+        let mut builder = tempfile::Builder::new();
+        builder.prefix(".godwit-").suffix(".partial");
+        builder
+    }
+
+    fn new(directory: &Path) -> io::Result<Self> {
+        let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
+        if let Ok(file) = rustix::fs::open(directory, flags, Mode::RUSR | Mode::WUSR) {
+            return Ok(Self {
+                file: file.into(),
+                name: None,
+            });
+        }
+        let (file, name) = Self::names().tempfile_in(directory)?.into_parts();
+        Ok(Self {
+            file,
+            name: Some(name),
+        })
+    }
+
+    fn commit(self, directory: &Path, target: &Path) -> io::Result<()> {
+        self.file.sync_all()?;
+        let own = format!("/proc/self/fd/{}", self.file.as_raw_fd());
+        let link = |path: &Path| {
+            Ok(rustix::fs::linkat(
+                CWD,
+                &own,
+                CWD,
+                path,
+                AtFlags::SYMLINK_FOLLOW,
+            )?)
+        };
+        let name = match self.name {
+            Some(name) => name,
+            None => Self::names().make_in(directory, link)?.into_temp_path(),
+        };
+        Ok(name.persist(target)?)
     }
 }
 
@@ -205,6 +249,19 @@ fn print(session: &Session, guest: &Guest, path: &str) -> Result<(), CodedError>
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_download_replaces_its_destination_only_when_it_is_committed() {
+        let dir = tempfile::tempdir().unwrap();
+        let target = dir.path().join("hosts");
+        fs::write(&target, "old").unwrap();
+        let mut partial = Partial::new(dir.path()).unwrap();
+        partial.file.write_all(b"new").unwrap();
+        assert_eq!(fs::read(&target).unwrap(), b"old");
+        partial.commit(dir.path(), &target).unwrap();
+        assert_eq!(fs::read(&target).unwrap(), b"new");
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
+    }
 
     #[test]
     fn a_colon_names_a_vm_unless_the_argument_is_clearly_a_path() {

@@ -196,7 +196,8 @@ impl SshKey {
         let keys = self.files.iter().map(|path| seed_args::keys(path));
         let request = AddGuestSshKeys {
             user: self.user.clone(),
-            keys: keys.collect::<Result<_, _>>()?,
+            // Checked here too, so that a private key never leaves this machine.
+            keys: godwit_image::seed::public_keys(&keys.collect::<Result<Vec<_>, _>>()?)?,
             replace: self.replace,
         };
         let changed = session
