@@ -11,11 +11,15 @@ use crate::opened::OpenedFiles;
 
 /// Opens the disks, the kernel and the initrd of the guest of `spec` for
 /// [`Attachments::files`](super::Attachments::files), each with the access that the guest needs. An error of opening a
-/// file is reported when the guest is built. So is an invalid `spec`, for which no file is opened.
+/// file is reported when the guest is built. So is an invalid `spec`, for which only the disks are opened.
 #[must_use]
 pub fn open_files(spec: &GuestSpec) -> OpenedFiles {
     let files = OpenedFiles::default();
     let Ok(config) = GuestConfig::try_from(spec) else {
+        // Their replicas connect before the guest is built, and would report a missing file instead of the cause.
+        for disk in &spec.disks {
+            files.add(disk.path.as_ref(), super::open_disk_file(disk));
+        }
         return files;
     };
     if let KernelConfig::File { kernel, initrd } = &config.kernel {
