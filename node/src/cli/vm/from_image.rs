@@ -285,6 +285,7 @@ impl FromImage {
         };
         let name = &guest.name;
         let image = images.system;
+        let has_system = image.is_some();
         if image.is_some() || self.disk_size.is_some() || guest.disks.is_empty() {
             let least = image.as_ref().map_or(0, |image| image.size_bytes);
             let default = if self.os.is_windows() {
@@ -314,6 +315,10 @@ impl FromImage {
             };
             let volume = make_for(session, name, Disk::CDROM, request)?;
             add(format!("{}{index}", Disk::CDROM), true, volume);
+        }
+        if has_system {
+            // The list is the boot order, and behind a bootable disk an ISO image would never boot.
+            disks.sort_by_key(|disk| !disk.cdrom);
         }
         let uefi = guest.firmware.as_deref().map(Firmware::from);
         disks.extend(guest.disks.iter().cloned());
