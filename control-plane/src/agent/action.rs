@@ -121,4 +121,6 @@ pub struct Launch {
     pub lease: LeaseProfile,
     /// The guest's hardware.
     pub machine: GuestMachine,
+    /// Whether the process exits when the guest resets.
+    pub exits_on_reset: bool,
 }

@@ -5,8 +5,8 @@ use std::mem::discriminant;
 use std::time::Duration;
 
 use godwit_proto::cluster::{
-    Command, DesiredGuest, GuestCommand, GuestReport, LeaseProfile, Ledger, MigrationCommand,
-    ObservedState, Pledge, Role, RunIntent,
+    Command, DesiredGuest, GuestCommand, GuestFact, GuestNote, GuestReport, LeaseProfile, Ledger,
+    MigrationCommand, ObservedState, Pledge, Role, RunIntent,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{Epoch, GuestId, MigrationId};
@@ -332,6 +332,7 @@ impl Look<'_> {
             lease_pool: desired.lease_pool.clone(),
             lease: self.lease,
             machine: desired.machine.clone(),
+            exits_on_reset: desired.controls.exits_on_reset,
         }
     }
 
@@ -345,13 +346,17 @@ impl Look<'_> {
         process: Option<&Found>,
         state: ObservedState,
     ) {
+        let has_reset = process.is_some_and(|it| it.doing == Doing::Ended(End::Reset));
         let report = GuestReport {
             guest: desired.id,
             node: self.agent.node,
             epoch: desired.epoch,
             state,
             generation: real(desired, process),
-            note: None,
+            note: (has_reset && desired.controls.exits_on_reset).then(|| GuestNote {
+                message: String::new(),
+                fact: Some(GuestFact::Reset),
+            }),
         };
         self.propose(Command::Guest(GuestCommand::Report(report)));
     }
@@ -375,7 +380,7 @@ fn real(desired: &DesiredGuest, process: Option<&Found>) -> godwit_proto::id::Ge
 /// A guest that is reported as stopped stays off; one that is reported as failed is started again.
 fn ended(desired: &DesiredGuest, end: &End) -> ObservedState {
     match end {
-        End::Stopped => ObservedState::Stopped,
+        End::Stopped | End::Reset => ObservedState::Stopped,
         End::Interrupted(_) if desired.intent == RunIntent::Stopped => ObservedState::Stopped,
         End::Interrupted(error) | End::Failed(error) | End::NeverRan(error) => {
             ObservedState::Failed(error.clone())

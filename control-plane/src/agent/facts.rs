@@ -54,6 +54,8 @@ pub enum Doing {
 pub enum End {
     /// The guest ran, and was stopped or powered itself off.
     Stopped,
+    /// The guest reset itself, and its process was launched to exit then.
+    Reset,
     /// The guest ran, and was shut down by its host: with the host itself, or by a signal. Unlike a
     /// stopped guest it is started again.
     Interrupted(CodedError),

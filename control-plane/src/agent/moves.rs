@@ -193,7 +193,7 @@ impl Look<'_> {
                 let error = match end {
                     End::NeverRan(error) => error.clone(),
                     End::Failed(error) | End::Interrupted(error) => at_target(error.clone()),
-                    End::Stopped => at_target(process_gone()),
+                    End::Stopped | End::Reset => at_target(process_gone()),
                 };
                 self.abort(moving, AbortCause::NotOpened, error);
             }
@@ -209,7 +209,9 @@ impl Look<'_> {
             }
             // The guest was handed over. If it has stopped since, that is reported once this node
             // owns it.
-            Doing::Running | Doing::Paused | Doing::Ended(End::Stopped | End::Interrupted(_)) => {
+            Doing::Running
+            | Doing::Paused
+            | Doing::Ended(End::Stopped | End::Reset | End::Interrupted(_)) => {
                 if moving.window == Window::Open {
                     let complete = MigrationCommand::Complete {
                         migration: moving.migration,

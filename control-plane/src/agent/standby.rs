@@ -133,7 +133,7 @@ impl Look<'_> {
             (_, Some(StandbyPhase::Ended(error))) => {
                 self.drop_standby(desired, standby, error.clone());
             }
-            (Doing::Ended(End::Stopped), _) => {
+            (Doing::Ended(End::Stopped | End::Reset), _) => {
                 self.standby_failed(desired, standby, process_gone());
             }
             (

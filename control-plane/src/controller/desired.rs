@@ -130,6 +130,7 @@ fn desired_guest(state: &State, guest: &Guest, (epoch, role): (Epoch, Role)) -> 
             }),
             is_changing: guest.controls.is_changing(),
             standby: guest.controls.standby.current.clone(),
+            exits_on_reset: guest.controls.rescue.is_some(),
         },
     }
 }

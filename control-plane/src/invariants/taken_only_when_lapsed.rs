@@ -20,7 +20,9 @@ pub(super) fn check(before: &State, after: &State) -> Vec<String> {
         let taken_back = matches!(earlier.ownership.owner, Owner::Moving(handoff)
             if handoff.source == node);
         // The owner has reported that the process has ended.
-        let rebooted = earlier.controls.is_rebooting && earlier.ownership.hosts().eq([node]);
+        let has_left_rescue = earlier.controls.rescue.is_some() && guest.controls.rescue.is_none();
+        let rebooted = (earlier.controls.is_rebooting || has_left_rescue)
+            && earlier.ownership.hosts().eq([node]);
         if !fresh || taken_back || rebooted {
             continue;
         }

@@ -483,6 +483,10 @@ impl State {
                 self.finish_reboot(context, &guest, report.node);
                 Ok(object)
             }
+            ObservedState::Stopped if super::rescue::has_reset(&guest, report) => {
+                self.leave_rescue_system(context, &guest, report)?;
+                Ok(object)
+            }
             ObservedState::Stopped => {
                 // The guest was stopped, or powered itself off. It stays off in both cases.
                 guest.intent = RunIntent::Stopped;
@@ -521,6 +525,8 @@ impl State {
                     guest.observed.stall = (!has_ended).then(|| Box::new(stall));
                 }
                 GuestFact::Resumed => guest.observed.stall = None,
+                // The report has had its effect.
+                GuestFact::Reset => return,
                 // After a reboot, the VM is already starting again.
                 GuestFact::ForcedOff(forced) => {
                     guest.observed.forced = has_ended.then_some(*forced);
@@ -533,7 +539,7 @@ impl State {
         }
     }
 
-    fn ended(
+    pub(super) fn ended(
         &mut self,
         context: &Context<'_>,
         guest: &Guest,
@@ -564,9 +570,10 @@ impl State {
         id: GuestId,
         expected: Option<Revision>,
     ) -> Result<ObjectRef, Refusal> {
-        let guest = self.want_stopped(id, expected, VmAction::Delete)?;
+        let mut guest = self.want_stopped(id, expected, VmAction::Delete)?;
         check_gone(&guest)?;
         self.release_from_jobs(context, id)?;
+        self.end_rescue(context, &mut guest);
         self.detach(context, &guest);
         self.remove_guest(context, id);
         self.end_drains(context, self.volume_node(&guest).as_slice());

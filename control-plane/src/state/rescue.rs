@@ -4,10 +4,12 @@
 
 use godwit_proto::api::{Disk, RescueFirmware};
 use godwit_proto::cluster::{
-    Guest, GuestTemplate, ObjectRef, Rescue, RescueBoot, VolumeAttachment, project_name,
+    EventKind, Guest, GuestFact, GuestReport, GuestTemplate, ObjectRef, Owner, Rescue, RescueBoot,
+    RunIntent, VolumeAttachment, project_name,
 };
 use godwit_proto::device::{Connection, Requested};
 use godwit_proto::firmware::Firmware;
+use godwit_proto::guest::{BootSpec, Kernel};
 use godwit_proto::id::GuestId;
 use godwit_proto::pc::MachineType;
 
@@ -56,11 +58,33 @@ impl State {
         Ok(ObjectRef::Guest(id))
     }
 
+    /// Boots the VM's own system, after its rescue system has reset it.
+    pub(super) fn leave_rescue_system(
+        &mut self,
+        context: &Context<'_>,
+        guest: &Guest,
+        report: &GuestReport,
+    ) -> Result<(), Refusal> {
+        if let Owner::Node { node, .. } = guest.ownership.owner {
+            self.finish_reboot(context, guest, node);
+            return Ok(());
+        }
+        // This aborts its migration. The controller then starts it.
+        let message = format!("VM {} shut down to reboot", guest.meta.name);
+        self.ended(context, guest, report, EventKind::Stopped, message)?;
+        let mut released = self.guests.want(guest.id)?.clone();
+        self.end_rescue(context, &mut released);
+        self.put_guest(context, released);
+        Ok(())
+    }
+
     /// Gives a VM without a process its own template back.
     pub(super) fn end_rescue(&mut self, context: &Context<'_>, guest: &mut Guest) {
         let Some(rescue) = guest.controls.rescue.take() else {
             return;
         };
+        // Only the growth of a disk can be pending, and applying that would bring the rescue system's template back.
+        guest.controls.change = None;
         self.replace_template(context, guest, rescue.original);
         guest.meta.generation = guest.meta.generation.next();
         if let Some(volume) = rescue.temporary {
@@ -69,6 +93,14 @@ impl State {
         let message = format!("ended the rescue boot of VM {}", guest.meta.name);
         self.updated(context, ObjectRef::Guest(guest.id), message);
     }
+}
+
+/// Whether a VM that is to keep running has stopped because its rescue system rebooted.
+pub(super) fn has_reset(guest: &Guest, report: &GuestReport) -> bool {
+    let fact = report.note.as_ref().and_then(|note| note.fact.as_ref());
+    fact == Some(&GuestFact::Reset)
+        && guest.controls.rescue.is_some()
+        && guest.intent == RunIntent::Running
 }
 
 /// Rejects what would be lost when the VM gets its own template back, or would make the rescue system permanent.
@@ -97,6 +129,11 @@ fn rescue_template(own: &GuestTemplate, boot: &RescueBoot) -> Result<GuestTempla
         read_only: true,
     };
     template.volumes.insert(0, cdrom);
+    template.boot = BootSpec {
+        kernel: Kernel::BuiltIn,
+        initrd: None,
+        cmdline: None,
+    };
     template.firmware = match (boot.firmware, &own.firmware) {
         // Its variables may not fit the node's firmware.
         (RescueFirmware::Uefi, Some(Firmware::File(_))) => own.firmware.clone(),

@@ -13,6 +13,15 @@ const ENTRY: usize = 32;
 const BIOS: u8 = 0;
 const UEFI: u8 = 0xef;
 
+/// How many of a CD's first bytes [`has_catalog`] needs.
+pub const HEAD_BYTES: usize = ((RECORD + 1) * SECTOR) as usize;
+
+/// Whether any firmware may boot the CD that begins with `head`.
+#[must_use]
+pub fn has_catalog(head: &[u8; HEAD_BYTES]) -> bool {
+    head[(RECORD * SECTOR) as usize..].starts_with(NAME)
+}
+
 /// Whether BIOS and whether UEFI starts the CD.
 pub(crate) fn platforms(cd: &Source) -> Result<(bool, bool), ImageError> {
     let record: [u8; 128] = cd.bytes_at(RECORD * SECTOR)?;

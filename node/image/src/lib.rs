@@ -22,7 +22,7 @@ mod completeness;
 pub mod convert;
 mod decompress;
 pub mod disk_format;
-mod el_torito;
+pub mod el_torito;
 mod error;
 pub mod inspect;
 pub mod jailed;

@@ -173,6 +173,9 @@ pub struct DesiredControls {
     /// Its standby, which may be on this node.
     #[rkyv(with = Required<{ field::name("desired.standby") }, 4>)]
     pub standby: Option<Box<super::Standby>>,
+    /// Whether a new process exits when the guest resets, which ends a rescue boot.
+    #[rkyv(with = Required<{ field::name("desired.rescue") }, 5>)]
+    pub exits_on_reset: bool,
 }
 
 /// The hardware that a running VM is to have: the devices of its machine except `remove`, and this size.

@@ -30,6 +30,8 @@ pub enum GuestFact {
     Resumed,
     /// It was forced off. The note raises no event, because its report does.
     ForcedOff(Forced),
+    /// It has stopped because its rescue system reset the VM. Only a rescue boot, at feature level 5, causes this.
+    Reset,
 }
 
 /// Why a VM was forced off.

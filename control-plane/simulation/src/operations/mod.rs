@@ -21,6 +21,7 @@
 //! | `files`, `writer` | a node's replicas, and the writer of a volume |
 //! | `checks`, `recovery` | what must always hold, and what must hold after the faults |
 //! | `regressions` | sequences that random runs reach too rarely |
+//! | `rescues` | rescue boots, with each operation and a node loss |
 //! | `restores` | drains and rolls that follow each other, and the return of their VMs |
 //! | `tests` | random runs, all pairs of operations, and each operation disturbed at each step |
 
@@ -32,6 +33,7 @@ mod preparations;
 mod recovery;
 mod regressions;
 mod requests;
+mod rescues;
 mod restores;
 mod rolls;
 mod setup;

@@ -35,7 +35,7 @@ impl Damage {
 
 impl World {
     /// A VM with two disks and a snapshot runs on the first node.
-    fn with_vm(level: FeatureLevel, seed: u64, replicas: usize) -> Self {
+    pub(super) fn with_vm(level: FeatureLevel, seed: u64, replicas: usize) -> Self {
         let mut world = Self::new(level, seed);
         world.create_vm(VM, &[&NODES[..replicas], &NODES[..replicas]], false);
         world.recover();
@@ -62,7 +62,7 @@ impl World {
         ended.filter(|one| one.error.is_none()).map(|one| one.kind)
     }
 
-    fn failure(&self, case: &str) -> Option<String> {
+    pub(super) fn failure(&self, case: &str) -> Option<String> {
         (!self.checks.violations.is_empty())
             .then(|| format!("{case}: {:?}", self.checks.violations))
     }
@@ -132,7 +132,7 @@ fn run(seed: u64, level: FeatureLevel) -> (World, u64) {
 }
 
 #[track_caller]
-fn assert_none(failures: &[String]) {
+pub(super) fn assert_none(failures: &[String]) {
     let (count, list) = (failures.len(), failures.join("\n"));
     assert!(count == 0, "{count} failures:\n{list}");
 }

@@ -32,6 +32,9 @@ fn in_rescue(is_temporary: bool) -> (Cluster, GuestTemplate) {
     assert_rejected(cluster.control(rescue(2, true)), "stop it first");
     cluster.stop().unwrap();
     cluster.observe(ObservedState::Stopped).unwrap();
+    cluster
+        .update(|vm| vm.boot.cmdline = Some("quiet".into()))
+        .unwrap();
     let own = cluster.vm().template.clone();
     assert_rejected(cluster.control(rescue(1, true)), "must not be attached");
     cluster.control(rescue(2, is_temporary)).unwrap();
@@ -43,6 +46,7 @@ fn in_rescue(is_temporary: bool) -> (Cluster, GuestTemplate) {
         (machine.disks[0].volume, machine.firmware),
         (disk(2).volume, Some(Firmware::Bios))
     );
+    assert_eq!(machine.boot.cmdline, None);
     assert_rejected(cluster.add_disk(3), "rescue boot");
     (cluster, own)
 }

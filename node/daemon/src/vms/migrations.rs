@@ -39,6 +39,7 @@ pub(crate) fn stand_in(state: &State, guest: GuestId) -> Option<(Launch, Vec<Mig
         lease_pool: None,
         lease: state.settings().lease,
         machine: controller::machine(state, found),
+        exits_on_reset: false,
     };
     Some((launch, of_guest(state, guest)))
 }

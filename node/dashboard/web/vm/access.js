@@ -18,6 +18,20 @@ async function stop(guest) {
   await until(() => !db.guests.get(guest.id)?.node);
 }
 
+/** Fails before the VM is shut down, if it could not boot the rescue system. @type {(guest: Guest, request: object) => Promise<void>} */
+async function rehearse(guest, request) {
+  const dryRun = `/v1/dry-runs/${(await send('POST', '/v1/dry-runs')).id}`;
+  /** @type {(action: string, body?: object) => Promise<unknown>} */
+  const attempt = (action, body) => send('POST', `${dryRun}/requests?${new URLSearchParams({ method: 'POST', path: `/v1/guests/${guest.id}/${action}` })}`, body);
+  try {
+    if (guest.node) await attempt('stop');
+    await attempt('rescue', request);
+    await attempt('start', {});
+  } finally {
+    await send('DELETE', dryRun);
+  }
+}
+
 /** @type {() => (guest: Guest) => Node} */
 export function accessTab() {
   /** @type {Record<string, string>} */
@@ -65,16 +79,18 @@ export function accessTab() {
       // An image without a UEFI boot loader may still have one for a BIOS.
       const firmware = values.firmware || (db.images.get(values.image)?.startup === 'nothing' ? 'bios' : undefined);
       await withNewVolume(guest, { pool: usualPool(guest), size_bytes: 0, image: values.image }, 'cdrom', async (/** @type {string} */ volume) => {
+        const request = { volume, delete_volume: true, firmware };
+        await rehearse(guest, request);
         report('Shutting down…');
         if (guest.node) await stop(guest);
-        await send('POST', `${path}/rescue`, { volume, delete_volume: true, firmware });
+        await send('POST', `${path}/rescue`, request);
       });
       await send('POST', `${path}/start`, {});
       say(`${guest.name} is booting the rescue system`);
     };
     const select = choice(values, 'image', [['', 'Choose an image'], ...images.map((image) => [image.id, `${image.name}, ${bytes(image.size_bytes)}`])]);
     select.required = true;
-    return form(views.rescue, 'Boot rescue system', boot, entry('ISO image', select, 'It boots once, with the VM’s disks attached'),
+    return form(views.rescue, 'Boot rescue system', boot, entry('ISO image', select, 'It boots once, with the VM’s disks attached. If it is not bootable, the VM’s own disk boots'),
       entry('Firmware', choice(values, 'firmware', [['', 'Automatic'], ['uefi', 'UEFI'], ['bios', 'BIOS']])));
   }
 

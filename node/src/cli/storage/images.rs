@@ -278,7 +278,7 @@ fn told(startup: Startup) -> &'static str {
     match startup {
         Startup::Firmware => "its VMs boot with UEFI firmware, from the ovmf package",
         Startup::Nothing => {
-            "no VM can boot from it without --firmware bios: it has neither a readable Linux kernel nor a UEFI boot loader"
+            "it has neither a readable Linux kernel nor a UEFI boot loader, so only a BIOS may boot it (--firmware bios)"
         }
     }
 }

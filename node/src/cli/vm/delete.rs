@@ -52,8 +52,10 @@ impl Delete {
     }
 
     fn delete(&self, session: &mut Session, guest: &str) -> Result<(), CodedError> {
-        let guest: Guest = session.get(guest)?;
+        let mut guest: Guest = session.get(guest)?;
         check_unprotected(&guest)?;
+        // The rescue system's CD-ROM is not the VM's own.
+        guest.disks.drain(..usize::from(guest.rescue));
         let name = &guest.name;
         let names: Vec<_> = guest
             .disks

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use clap::Args;
-use godwit_client::StopMode;
-use godwit_proto::api::{Guest, RescueFirmware, RescueGuest, Startup};
+use godwit_client::{Part, StopMode};
+use godwit_image::el_torito;
+use godwit_proto::api::{Guest, RescueFirmware, RescueGuest, StartGuest, Startup};
 use godwit_proto::cluster::FeatureLevel;
 use godwit_proto::codes::{CodedError, ErrorCode};
 
@@ -21,7 +22,7 @@ use crate::cli::common::waiting::Wait;
 /// Boot a rescue system from an ISO image once, with the VM's disks attached
 ///
 /// A running VM is shut down first. The VM gets its own configuration back, and the copy of the ISO image is deleted, when the
-/// guest powers off, or at `vm stop` or `vm reboot`. A reset from within the guest boots the rescue system again.
+/// guest powers off or reboots, or at `vm stop` or `vm reboot`.
 #[derive(Args, Debug)]
 pub(super) struct Rescue {
     #[command(flatten)]
@@ -29,7 +30,7 @@ pub(super) struct Rescue {
     /// Image (name or ID; see `godwit image list`), or a file on this machine
     #[arg(long, value_name = "IMAGE|FILE", required_unless_present = "end")]
     iso: Option<String>,
-    /// Firmware for the rescue system [default: the VM's own, or else UEFI if the image supports it]
+    /// Firmware for the rescue system [default: BIOS if the VM has it or the image lacks a UEFI boot loader, or else UEFI]
     #[arg(long, value_name = "uefi|bios")]
     firmware: Option<RescueFirmware>,
     /// End the rescue boot: stop the VM, and give it its own configuration back
@@ -75,7 +76,10 @@ impl Rescue {
             delete_volume: true,
             firmware: self.firmware.or(needs_bios.then_some(RescueFirmware::Bios)),
         };
-        let prepared = stop(session, &guest)
+        // Whatever can be known is checked while the VM still runs.
+        let prepared = check_bootable(session, iso, &volume.id)
+            .and_then(|()| rehearse(session, &guest, &request))
+            .and_then(|()| stop(session, &guest))
             .and_then(|()| session.written(session.client.rescue_guest(&guest.id, &request)));
         if let Err(error) = prepared {
             new_volumes::delete(session, &[volume]);
@@ -90,7 +94,11 @@ impl Rescue {
                 }
             });
         })?;
-        tell_started(session, &started, self.wait)?;
+        tell_started(session, &started, self.wait).inspect_err(|_| {
+            session.say(&format!(
+                "`godwit vm rescue {name} --end` gives the VM its own configuration back"
+            ));
+        })?;
         session.say(&format!(
             "open the rescue system with `godwit vm screen {name}` or `godwit vm console {name}`; `godwit vm reboot {name}` ends it"
         ));
@@ -115,6 +123,45 @@ impl Rescue {
 
 /// See `check_firmware_memory` of the API.
 const MIN_MEMORY_BYTES: u64 = 128 << 20;
+
+/// Firmware would silently boot the VM's own disk instead.
+fn check_bootable(session: &Session, iso: &str, volume: &str) -> Result<(), CodedError> {
+    let mut head = [0; el_torito::HEAD_BYTES];
+    session.client.block_on(async {
+        let mut export = session.client.export_volume(volume).await?;
+        while let Part::Data(offset, data) = export.next().await?
+            && let Some(place) = head.get_mut(offset as usize..)
+        {
+            let length = place.len().min(data.len());
+            place[..length].copy_from_slice(&data[..length]);
+        }
+        Ok::<_, CodedError>(())
+    })?;
+    match el_torito::has_catalog(&head) {
+        true => Ok(()),
+        false => Err(CodedError::new(
+            ErrorCode::RequestInvalid,
+            format!("{iso} is not a bootable ISO image"),
+        )
+        .with_fix("use the ISO image of a rescue or live system, and compare its checksum")),
+    }
+}
+
+/// Tries the stop, the rescue boot and the start on a copy of the cluster's state.
+fn rehearse(session: &Session, guest: &Guest, request: &RescueGuest) -> Result<(), CodedError> {
+    // Without a dry run, the real requests are still checked.
+    let Ok(dry_run) = session.client.create_dry_run().wait() else {
+        return Ok(());
+    };
+    let copy = session.client.in_dry_run(&dry_run.id);
+    // The VM may be stopped already, or not be in a rescue boot. Other failures repeat below.
+    let _ = copy.stop_guest(&guest.id, StopMode::Graceful(None)).wait();
+    let _ = copy.cancel_rescue(&guest.id).wait();
+    let rescued = copy.rescue_guest(&guest.id, request).wait();
+    let started = rescued.and_then(|_| copy.start_guest(&guest.id, &StartGuest::default()).wait());
+    let _ = session.client.delete_dry_run(&dry_run.id).wait();
+    Ok(started.map(drop)?)
+}
 
 /// Stops a VM, and ends a rescue boot that it has.
 fn stop(session: &Session, guest: &Guest) -> Result<(), CodedError> {

@@ -1,4 +1,4 @@
-//! The guest agent and a rescue boot with a stock Debian. `cloud_image.rs` describes the variables.
+//! Rescue boots, and the guest agent of a stock Debian. `cloud_image.rs` describes the variables.
 
 use std::fs;
 use std::process::Command;
@@ -9,7 +9,7 @@ use godwit_testkit::until_within;
 
 use super::sites::Site;
 use super::{Cluster, Leases};
-use crate::reach::in_own_namespaces_with_bridge;
+use crate::reach::{in_own_namespaces, in_own_namespaces_with_bridge};
 use crate::support::{say_skipped, succeed, words};
 
 const BOOT_TIMEOUT: Duration = Duration::from_secs(600);
@@ -35,6 +35,104 @@ fn wait_for_agent(cluster: &Cluster) {
             other => Err(format!("{other:?}")),
         }
     });
+}
+
+/// `hlt`, again and again.
+const HALT: &[u8] = &[0xf4, 0xeb, 0xfd];
+/// A reset through the keyboard controller.
+const REBOOT: &[u8] = &[0xb0, 0xfe, 0xe6, 0x64, 0xf4];
+
+/// Real mode code that writes `line` to the serial port, and continues with `end`.
+fn boot_code(line: &str, end: &[u8]) -> Vec<u8> {
+    let writes = line
+        .bytes()
+        .chain(*b"\n")
+        .flat_map(|byte| [0xb0, byte, 0xee]);
+    [0xba, 0xf8, 0x03]
+        .into_iter()
+        .chain(writes)
+        .chain(end.iter().copied())
+        .collect()
+}
+
+/// An El Torito CD, whose `code` a BIOS runs without emulation.
+fn bootable_cd(code: &[u8]) -> Vec<u8> {
+    let mut cd = vec![0; 1 << 20];
+    let mut put = |sector: usize, offset: usize, bytes: &[u8]| {
+        cd[sector * 2048 + offset..][..bytes.len()].copy_from_slice(bytes);
+    };
+    put(16, 0, b"\x01CD001\x01");
+    put(17, 0, b"\0CD001\x01EL TORITO SPECIFICATION");
+    put(17, 0x47, &[19]);
+    put(18, 0, b"\xffCD001\x01");
+    put(19, 0, &[1]);
+    put(
+        19,
+        28,
+        &[0xaa, 0x55, 0x55, 0xaa, 0x88, 0, 0, 0, 0, 0, 4, 0, 20],
+    );
+    put(20, 0, code);
+    cd
+}
+
+#[test]
+fn a_rescue_system_boots_once_and_its_reboot_boots_the_disk() {
+    if !std::path::Path::new("/usr/share/seabios/bios-256k.bin").exists() {
+        return say_skipped("SeaBIOS is not installed");
+    }
+    if !in_own_namespaces() {
+        return;
+    }
+    // A KVM without hardware virtualization cannot run firmware.
+    let mut cluster = Cluster::of(1);
+    cluster.restart_with(0, "--processor software");
+    cluster.until("the node reports its accelerator", |cluster| {
+        cluster.ask(0, "node show a").document["processor"] == "software"
+    });
+    let mut disk = boot_code("from the disk", HALT);
+    disk.resize(1 << 20, 0);
+    disk[510..512].copy_from_slice(&[0x55, 0xaa]);
+    for (name, content) in [
+        ("disk.img", disk),
+        ("live.iso", bootable_cd(&boot_code("from the CD", HALT))),
+        ("repair.iso", bootable_cd(&boot_code("repaired", REBOOT))),
+    ] {
+        let path = cluster.lab.dir().join(name);
+        fs::write(&path, content).unwrap();
+        cluster.run(0, &format!("image import {}", path.display()));
+    }
+    let wait_for_log = |options: &str, line: &str| {
+        cluster.until(line, |cluster| {
+            let log = cluster.ask(0, &format!("vm logs web {options}")).document;
+            log["text"].as_str().is_some_and(|text| text.contains(line))
+        });
+    };
+    cluster.run(
+        0,
+        "vm create web --image disk --cdrom live --firmware bios --memory 128M --disk-size 2M",
+    );
+    wait_for_log("", "from the CD");
+    cluster.run(0, "vm stop web --force");
+    cluster.run(0, "vm eject web");
+    let own = cluster.vm(0, "web")["disks"].clone();
+
+    // What cannot work is rejected before the VM is shut down.
+    cluster.run(0, "vm start web");
+    cluster.fails(
+        0,
+        "vm rescue web --iso disk --yes",
+        "not a bootable ISO image",
+    );
+    cluster.run(0, "node cordon a");
+    cluster.fails(0, "vm rescue web --iso repair --yes", "cordoned");
+    assert_eq!(cluster.vm(0, "web")["intent"], "running");
+    cluster.run(0, "node uncordon a");
+    cluster.run(0, "vm stop web --force");
+
+    cluster.run(0, "vm rescue web --iso repair");
+    wait_for_log("", "from the disk");
+    wait_for_log("--previous", "repaired");
+    assert_eq!(cluster.vm(0, "web")["disks"], own);
 }
 
 #[test]

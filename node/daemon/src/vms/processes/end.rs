@@ -50,7 +50,8 @@ pub(super) fn of(dir: &Path, reason: ExitReason) -> End {
             interrupted("it was forced off at host shutdown because it did not shut down in time")
         }
         ExitReason::Stopped => interrupted("its process was terminated on the host"),
-        ExitReason::PowerOff | ExitReason::Reset | ExitReason::Migrated => End::Stopped,
+        ExitReason::PowerOff | ExitReason::Migrated => End::Stopped,
+        ExitReason::Reset => End::Reset,
         ExitReason::NeverRan(error) => End::NeverRan(error),
         ExitReason::Failed(error) => End::Failed(error),
         ExitReason::TripleFault { vcpu, .. } => {
@@ -76,7 +77,9 @@ pub(super) fn of_dead(dir: &Path, error: impl FnOnce() -> CodedError) -> End {
 /// Records in `found` that its migration ended at the source, if the guest powered itself off. A VM that was handed over
 /// cannot do that, while after any other end only the target can tell.
 pub(super) fn keep_if_powered_off(dir: &Path, found: &mut Found) {
-    if let (Some(ExitReason::PowerOff), Some(sending)) = (written(dir), &mut found.sending) {
+    if let (Some(ExitReason::PowerOff | ExitReason::Reset), Some(sending)) =
+        (written(dir), &mut found.sending)
+    {
         sending.stage = Stage::Kept(CodedError::new(ErrorCode::WrongState, "the VM powered off"));
     }
 }

@@ -88,12 +88,14 @@ impl GuestSupervisor {
             ..Assignment::new(launch.guest, described, lease, self.program.jail)
                 .with_tcp(self.program.allows_tcp)
         };
-        let end_file: OsString = self.dir.join(end::FILE).into();
+        let mut arguments: Vec<OsString> =
+            vec!["--end-file".into(), self.dir.join(end::FILE).into()];
+        arguments.extend(launch.exits_on_reset.then(|| "--no-reboot".into()));
         binary::record(&self.dir, &self.program.path).map_err(failed)?;
         let preference = numa::prefer(&self.dir, &launch.machine, source_dir);
         let spawned = self
             .program
-            .spawn(&self.dir, &assignment, &["--end-file".into(), end_file])
+            .spawn(&self.dir, &assignment, &arguments)
             .map_err(|error| error.coded())?;
         drop(preference);
         self.hold(spawned.pid())?;

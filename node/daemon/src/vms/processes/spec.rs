@@ -258,6 +258,7 @@ pub(super) mod tests {
             lease_pool: None,
             lease: LeaseProfile::DEFAULT,
             machine: machine(pool),
+            exits_on_reset: false,
         }
     }
 

@@ -28,6 +28,14 @@ fn guest_in_rescue() -> Guest {
     guest
 }
 
+fn heartbeat_answer_with_rescue() -> HeartbeatAnswer {
+    let mut answer = heartbeat_answer();
+    answer.desired.as_mut().unwrap().guests[0]
+        .controls
+        .exits_on_reset = true;
+    answer
+}
+
 pub(super) fn records() -> Vec<Sample> {
     let settings = Settings {
         reserve_failover_capacity: true,
@@ -36,6 +44,10 @@ pub(super) fn records() -> Vec<Sample> {
     vec![
         record("guest-with-fields", guest_with_fields()),
         record("guest-in-rescue", guest_in_rescue()),
+        record(
+            "heartbeat-answer-with-rescue",
+            heartbeat_answer_with_rescue(),
+        ),
         record(
             "resource-command-change-network",
             ResourceCommand::ChangeNetwork(

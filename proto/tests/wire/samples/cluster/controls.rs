@@ -149,6 +149,7 @@ fn answer() -> HeartbeatAnswer {
         is_paused: false,
         target: Some(target()),
         is_changing: true,
+        exits_on_reset: false,
     };
     answer
 }

@@ -62,6 +62,7 @@ pub(super) fn records() -> Vec<Sample> {
             GuestFact::Stalled(StallReason::NoSpace, "pool fast".into()),
         ),
         note("guest-note-resumed", GuestFact::Resumed),
+        note("guest-note-reset", GuestFact::Reset),
         note(
             "guest-note-forced-off",
             GuestFact::ForcedOff(Forced::OnRequest),
