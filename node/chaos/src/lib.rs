@@ -41,6 +41,7 @@ mod project;
 mod replica_files;
 mod replicas;
 pub mod report;
+mod rescue;
 mod retained;
 mod rot;
 pub mod scenario;

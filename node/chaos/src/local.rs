@@ -479,6 +479,7 @@ impl Run {
         }
         workload.restore_resync_rate(target, timeout)?;
         workload.check_operations(target, timeout)?;
+        workload.end_rescues(target, timeout)?;
         workload.check_retained(target, timeout)?;
         workload.check_copies(target, timeout, is_last)?;
         let recovered = workload.check_recovery(target, timeout)?;

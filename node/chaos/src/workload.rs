@@ -298,6 +298,7 @@ impl Workload {
                 operations::request(&target.api(), vm, *request)
             }
             Operation::RestoreRetained(vm) => self.restore_retained(&target.api(), vm),
+            Operation::Rescue(vm) => self.rescue(target, vm),
             Operation::CancelAny(index) => operations::cancel(&target.api(), *index),
             Operation::Drain {
                 node,

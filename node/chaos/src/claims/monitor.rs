@@ -199,6 +199,8 @@ impl Judge {
         let (term, now) = (api.cluster_status().wait()?.term, Instant::now());
         let named = BTreeMap::from_iter(claims.canaries.named());
         vms.retain(|vm| named.contains_key(&key(&vm.id)) && vm.intent == Intent::Running);
+        // A rescue system is silent.
+        vms.retain(|vm| !vm.rescue);
         let on_lan = |vm| Some((echo::lan_address(vm)?, key(&vm.id)));
         *lock(lan) = vms.iter().filter_map(on_lan).collect();
 

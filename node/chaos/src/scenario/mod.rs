@@ -159,6 +159,8 @@ pub(crate) enum Operation {
     /// Cancels the operation in progress with this index, modulo their number.
     CancelAny(usize),
     RestoreRetained(String),
+    /// It lasts until the VM stops, or until the next check.
+    Rescue(String),
     Restore(NodeRef),
     RotateCertificate(NodeRef),
     /// The step returns when the replacement has come this far.

@@ -25,7 +25,7 @@ const OPERATIONS: &str = "create, start, stop, delete, migrate, cancel, drain, r
     resync-rate, upgrade, restart-daemon, rotate-certificate, replace-ca, finish-ca, rebalance, roll, \
     snapshot, rollback, backup, template, boot-test, rot-data, rot-replica, save-replica, revert-replica, discard-replica, \
     clone, restore-backup, verify-backups, repair-backups, prune-backups, reboot-vm, rebalance-vm, move-volume, scrub, \
-    upgrade-cluster, prepare-drain, cancel-operation, restore-retained, create-pool, grow-pool, delete-pool, pull-image, import-image, \
+    upgrade-cluster, prepare-drain, cancel-operation, restore-retained, rescue, create-pool, grow-pool, delete-pool, pull-image, import-image, \
     schedule-backups, damage-target, unmount-target, mount-target, \
     plug, unplug, grow, resize, wait, wait-writes, wait-replicas, wait-failover, wait-standby, wait-takeover, \
     wait-reachable, wait-protected-vms, hog-cpu, expect, hook, pause-ha, resume-ha, heal, check";
@@ -516,6 +516,7 @@ impl Known<'_> {
                 waits: args.waits()?,
             },
             "restore-retained" => Operation::RestoreRetained(self.vm(args.subject("a VM")?)?),
+            "rescue" => Operation::Rescue(self.vm(args.subject("a VM")?)?),
             "cancel-operation" => Operation::CancelAny(args.number("index", 0..=999)?),
             "reboot-vm" | "rebalance-vm" | "move-volume" | "scrub" => Operation::Request(
                 self.vm(args.subject("a VM")?)?,
