@@ -178,7 +178,8 @@ async function checkCharts(context, address) {
   await page.getByRole('link', { name: 'web-1', exact: true }).click();
   await shows(page, '.history figcaption', /In use \d.*[KMG]iB/);
   check('a busy VM opens at the same time', await page.getByLabel('Length').inputValue() === '86400000');
-  await go(page, '#/guests/web-1/access');
+  await page.getByRole('link', { name: 'Access', exact: true }).click();
+  await shows(page, '.guest-access h2', 'Rescue boot');
   await audit(page, 'the access to a VM');
   await page.close();
 }
