@@ -342,9 +342,15 @@ impl State {
             .retained_copies()
             .any(|copy| copy.meta.revision == context.revision)
         {
-            result
-                .notes
-                .push("the old disks are deleted after a day, after three more rollbacks or restores, or at once if their pool is low on space; `godwit volume retained list` shows whether they are still recoverable".into());
+            // Below level 5, older daemons store this text too.
+            let limit = if self.has_level_5() {
+                " after three more rollbacks or restores,"
+            } else {
+                ""
+            };
+            result.notes.push(format!(
+                "the old disks are deleted after a day,{limit} or at once if their pool is low on space; `godwit volume retained list` shows whether they are still recoverable"
+            ));
         }
         self.release_volumes(context, job, sizes, names, None);
         for (volume, wanted) in job.volumes.iter().zip(counts) {
