@@ -93,13 +93,27 @@ pub(super) fn capacity_summary(state: &State, capacity: &Survival) -> Assessment
         );
         return Assessment::warning("insufficient", &detail);
     }
-    match capacity.waiting.len() {
-        0 => Assessment::ok(
-            "sufficient",
-            "the HA VMs of any one failed node fit elsewhere",
-        ),
-        waiting => Assessment::ok("sufficient", &stay_down(&worst, waiting)),
-    }
+    let has_ha_vms = state
+        .guests()
+        .any(|guest| guest.intent == RunIntent::Running && guest.failover != FailoverPolicy::Never);
+    let detail = match (capacity.waiting.len(), has_ha_vms) {
+        (0, true) => "the HA VMs of any one failed node fit elsewhere".into(),
+        (0, false) => "no VM would be affected".into(),
+        (waiting, _) => stay_down(&worst, waiting),
+    };
+    within_capacity(has_ha_vms, &detail)
+}
+
+/// Without HA VMs, "sufficient" would suggest that something fails over.
+fn within_capacity(has_ha_vms: bool, detail: &str) -> Assessment {
+    Assessment::ok(
+        if has_ha_vms {
+            "sufficient"
+        } else {
+            "no HA VMs"
+        },
+        detail,
+    )
 }
 
 /// The loss of any one of `nodes`, whose `unprotected` HA VMs would not fail over.
@@ -139,14 +153,7 @@ fn assess(
         (None, true) => "all running VMs would fail over".into(),
         (None, false) => "no VM would be affected".into(),
     };
-    Assessment::ok(
-        if has_ha_vms {
-            "sufficient"
-        } else {
-            "no HA VMs"
-        },
-        &detail,
-    )
+    within_capacity(has_ha_vms, &detail)
 }
 
 fn started_on(state: &State, node: NodeId) -> impl Iterator<Item = &Guest> {

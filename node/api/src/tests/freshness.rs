@@ -111,3 +111,13 @@ async fn what_depends_on_a_silent_node_or_a_lost_quorum_is_unknown() {
     assert_eq!(vm["state"], "running");
     assert_eq!(vm["protection"]["survives_node_loss"], false);
 }
+
+#[tokio::test]
+async fn a_drain_plan_without_ha_vms_does_not_call_the_failover_capacity_sufficient() {
+    let world = World::new();
+    world
+        .create("guests", json!({"name": "web", "node": "a"}))
+        .await;
+    let plan = read(&world, "/v1/nodes/a/drain").await;
+    assert_eq!(plan["after"]["summary"]["headline"], "no HA VMs");
+}
