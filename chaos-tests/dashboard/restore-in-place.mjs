@@ -35,6 +35,15 @@ export async function checkRestoreInPlace(context, address, name, target) {
   check('a restore in place keeps the ID, the addresses and the volumes', identity(await show()) === identity(before));
   await audit(page, 'the backups of a VM');
 
+  await page.locator('.jobs li').getByRole('link', { name: 'the Volumes page' }).first().click();
+  await page.locator('.retained').getByRole('button', { name: /^Restore / }).first().click();
+  await page.getByLabel('Name of the new volume').fill('before-restore');
+  await press(page, 'Restore as volume');
+  await shows(page, 'tbody th', /^before-restore$/);
+  await audit(page, 'the retained copies');
+  await until('the old disk is a volume', async () => !(await ask('GET', '/v1/volumes/before-restore')).holder);
+  await ask('DELETE', '/v1/volumes/before-restore');
+
   await page.goto(`${address}#/backups/${target}`);
   await restore();
   await shows(page, 'dialog', `Restore ${name} from backup`);

@@ -93,6 +93,7 @@ pub(crate) const FILES: &[(&str, &str, &[u8])] = files! {
         "views/operations.js"
         "views/overview.js"
         "views/restore.js"
+        "views/retained-copies.js"
         "views/rules.js"
         "views/volumes.js"
         "vm/change.js"

@@ -111,6 +111,8 @@ const OFFERS = new Map(Object.entries({
   'cluster ha resume --force': resumeHa('Fail over now', true, 'The HA pause ends, and the VMs of all silent nodes restart elsewhere. Those hosts must be powered off, or their VMs may run twice and corrupt their disks.'),
   'volume list': page('the Volumes page', '#/volumes'),
   'volume show': page('the Volumes page', '#/volumes'),
+  'volume retained list': page('the Volumes page', '#/volumes'),
+  'volume resize': VM_HARDWARE,
   'volume delete': page('“Delete” on the Volumes page', '#/volumes'),
   'volume export': page('the export on the Volumes page', '#/volumes'),
   'volume scrub': request('volume', 'Scrub', 'scrub', null, 'This reads the whole volume, and repairs damage from an intact replica.'),

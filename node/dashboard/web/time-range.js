@@ -58,7 +58,7 @@ export function rangePoller(path, convert) {
 /** A time as the value of a `datetime-local` input. @type {(ms: number) => string} */
 const localInput = (ms) => new Date(ms - new Date(ms).getTimezoneOffset() * MINUTE).toISOString().slice(0, 16);
 
-/** From 22:00 to 06:00, or to now while that night lasts. @type {() => void} */
+/** From 22:00 to 06:00, or the last eight hours while that night lasts. @type {() => void} */
 function selectLastNight() {
   const end = new Date(db.now());
   end.setHours(6, 0, 0, 0);

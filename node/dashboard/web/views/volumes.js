@@ -7,6 +7,7 @@ import { bytes } from '../format.js';
 import { replicas } from '../replicas.js';
 import { db, need } from '../store.js';
 import { act, ask, button, byName, link, pageButton, table } from '../ui.js';
+import { retainedCopies } from './retained-copies.js';
 
 const HOLDERS = { snapshot: 'Part of a snapshot', job: 'Being written by a job' };
 
@@ -24,6 +25,7 @@ const row = (volume) => h('tr', { key: volume.id },
   h('td', { class: 'n' }, volume.attached || volume.holder || volume.deleting || !mayOperate(volume) ? null : button('Delete', () => remove(volume), { 'aria-label': `Delete volume ${volume.name}` })));
 
 export default function volumes() {
+  const retained = retainedCopies();
   return {
     title: 'Volumes',
     render() {
@@ -32,7 +34,8 @@ export default function volumes() {
       return h('div', { class: 'page' },
         h('header', { class: 'title' }, h('div', {}, h('h1', { tabindex: -1 }, 'Volumes'), h('p', {}, 'Volumes are VM disks, stored in ', h('a', { href: '#/admin/pools' }, 'pools'), '. Deleting a VM keeps its volumes.')),
           pageButton('#/new/volume', 'New volume')),
-        shown.length ? table(['Volume', 'Size', 'Pool', 'Replicas', 'VM', 'Export', ''], shown.map(row), ['Size']) : h('p', { class: 'empty' }, 'No volumes yet.'));
+        shown.length ? table(['Volume', 'Size', 'Pool', 'Replicas', 'VM', 'Export', ''], shown.map(row), ['Size']) : h('p', { class: 'empty' }, 'No volumes yet.'),
+        retained());
     },
   };
 }

@@ -38,18 +38,24 @@ export function accessTab() {
   const values = { user: 'root', keyUser: 'root' };
   const views = { password: {}, keys: {}, rescue: {} };
 
+  /** Without the reset, the empty field would be marked as invalid, and one with the focus would keep its text. @type {(name: string) => void} */
+  function clear(name) {
+    values[name] = '';
+    document.querySelector(`.guest-access [name=${name}]`)?.closest('form')?.reset();
+  }
+
   /** @type {(guest: Guest) => Node | Node[]} */
   function credentials({ id, name, guest_agent, node }) {
     if (!guest_agent) return h('p', { class: 'empty' }, 'This VM has no channel for the guest agent. Turn on “Guest agent” in its ', h('a', { href: `${to.guest({ name })}/settings` }, 'settings'), ', and reboot it.');
     if (!node) return h('p', { class: 'empty' }, 'Start the VM to set a password or to add an SSH key.');
     const setPassword = async () => {
       await send('PUT', `/v1/guests/${id}/password`, { user: values.user, password: values.password });
-      values.password = '';
+      clear('password');
       say(`Set the password of ${values.user} in ${name}`);
     };
     const addKeys = async () => {
       await send('POST', `/v1/guests/${id}/ssh-keys`, { user: values.keyUser, keys: [values.keys] });
-      values.keys = '';
+      clear('keys');
       say(`Authorized the keys for ${values.keyUser} in ${name}`);
     };
     return [
