@@ -20,7 +20,7 @@ exclusive_steps=("${extended_steps[@]}" checkpoint_pause large_drain migration_f
 concurrent_steps=(
     rolling_upgrade in_place_upgrade ownership_model handover_model cluster_model standby_model
     debian_kernel debian_uefi debian_bios debian_guest debian_hot_plug debian_import debian_database debian_installer
-    debian_agent debian_first_hour debian_standby sealed_secret emulated_host hyperv_host intel_hosts migration_modes
+    debian_agent debian_first_hour debian_week debian_standby sealed_secret emulated_host hyperv_host intel_hosts migration_modes
     chaos_standby_faults unheld_output rbd_outages chaos_backups chaos_all_operations backup_schedule
     dashboard_faults dashboard_chaos
 )
@@ -225,13 +225,17 @@ debian_installer() {
     timeout --verbose 30m node chaos-tests/dashboard/check-installer.mjs
 }
 
-debian_first_hour() {
-    apt_install seabios chromium iproute2 nftables
+# run_debian_in_browser SCRIPT
+run_debian_in_browser() {
+    apt_install seabios grub-rescue-pc chromium iproute2 nftables
     install_dashboard_tools
     build_once "$cloud_image" build_cloud_image
     cargo build --locked
-    GODWIT_CLOUD_IMAGE=$cloud_image timeout --verbose 30m node chaos-tests/dashboard/check-first-hour.mjs
+    GODWIT_CLOUD_IMAGE=$cloud_image timeout --verbose 30m node "chaos-tests/dashboard/$1"
 }
+
+debian_first_hour() { run_debian_in_browser check-first-hour.mjs; }
+debian_week() { run_debian_in_browser check-week.mjs; }
 
 build_tpm_image() {
     apt_install busybox cpio grub-efi-amd64-bin grub-pc-bin mtools tpm2-tools xorriso
@@ -357,6 +361,9 @@ replay_scenario() {
     fi
     if grep -q tpm=yes "$2"; then
         apt_install swtpm
+    fi
+    if grep -q '^rescue' "$2"; then
+        apt_install seabios
     fi
     if grep -q '^file-system' "$2"; then
         apt_install xfsprogs

@@ -1,4 +1,4 @@
-// From an empty cluster to an HA VM, a drain and a restore, in the browser alone. SCREENSHOTS=DIR saves the new pages.
+// From an empty cluster to an HA VM, a drain and a restore, in the browser alone.
 // With GODWIT_CLOUD_IMAGE=FILE, the VM runs that raw Debian image, and the script logs in to it.
 import './own-network.mjs';
 
@@ -6,7 +6,7 @@ import { createHash, randomBytes } from 'node:crypto';
 import { once } from 'node:events';
 import { existsSync, mkdirSync, readFileSync, rmSync, truncateSync, writeFileSync } from 'node:fs';
 import { createServer, request as httpRequest } from 'node:http';
-import { basename, join } from 'node:path';
+import { basename } from 'node:path';
 import { gzipSync } from 'node:zlib';
 
 import { browse, tools } from './browser.mjs';
@@ -51,10 +51,7 @@ async function submit(page, fields) {
 
 /** @type {(page: Page, name: string) => Promise<void>} */
 async function inspect(page, name) {
-  const save = (size) => process.env.SCREENSHOTS && page.screenshot({ path: join(process.env.SCREENSHOTS, `${name}-${size}.png`) });
-  await save('wide');
   await audit(page, name);
-  await save('narrow');
   await page.setViewportSize({ width: 1280, height: 720 });
 }
 

@@ -1,5 +1,5 @@
 // Changes VMs and uses their screens in the dashboard of a real cluster, in headless Chromium. See docs/TESTING.md.
-// Arguments select checks by name. With SCREENSHOTS=DIRECTORY, the audited pages are saved there.
+// Arguments select checks by name.
 import './own-network.mjs';
 
 import { existsSync, writeFileSync } from 'node:fs';
@@ -34,7 +34,6 @@ async function inspect(page, name) {
   await audit(page, name);
   await page.setViewportSize({ width: 1280, height: 900 });
   await page.evaluate(() => scrollTo(0, 0));
-  if (process.env.SCREENSHOTS) await page.screenshot({ path: `${process.env.SCREENSHOTS}/${name}.png`, fullPage: true });
 }
 
 /** @type {Check} */

@@ -46,6 +46,14 @@ async function node(name, cluster, input, options = []) {
 /** Runs `godwit cluster ARGS` for a new node, and starts it. @type {(name: string, args: string[], token: string) => Promise<string>} */
 export const joinNode = node;
 
+/** Starts the daemon of node alpha again, with the current environment. Its VMs keep running. @type {() => Promise<void>} */
+export async function restartFirstNode() {
+  const [old] = running, log = openSync(join(dir, 'alpha', 'daemon.log'), 'a');
+  old.kill('SIGKILL');
+  await new Promise((exit) => old.once('exit', exit));
+  running[0] = spawn(program, old.spawnargs.slice(1), { stdio: ['ignore', log, log] });
+}
+
 /** The process IDs of the daemons and then `godwit ui`. @type {() => number[]} */
 export const processIds = () => running.map(({ pid }) => pid);
 

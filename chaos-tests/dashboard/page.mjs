@@ -40,12 +40,13 @@ export const go = async (page, hash) => {
 export const heading = (page, text) => page.locator('h1', { hasText: text }).waitFor();
 export const live = (page) => page.locator('.connection', { hasText: 'Live' }).waitFor();
 
-/** Checks what the page shows now, in both themes and at both widths. */
+/** Checks what the page shows now, in both themes and at both widths. SCREENSHOTS=DIR saves both. */
 export async function audit(page, what) {
   for (const [colorScheme, width] of [['light', 1440], ['dark', 390]]) {
     await page.emulateMedia({ colorScheme, reducedMotion: 'reduce' });
     await page.setViewportSize({ width, height: 900 });
     await page.waitForTimeout(300);
+    if (process.env.SCREENSHOTS) await page.screenshot({ path: `${process.env.SCREENSHOTS}/${what.replace(/\W+/g, '-')}-${width}.png`, fullPage: true });
     await page.evaluate(axe);
     const found = await page.evaluate(() => globalThis.axe.run(document, { resultTypes: ['violations'] }));
     const told = found.violations.map((one) => `${one.impact} ${one.id}: ${one.nodes.slice(0, 2).map((node) => `${node.target} ${node.any[0]?.message ?? ''}`).join(' | ')}`);
