@@ -2,13 +2,15 @@
 
 use godwit_backup::{Id, S3Credentials};
 use godwit_proto::api::{
-    BackupList, CreateBackupTarget, FileSearch, GuestAgent, JobProgress, VmDefinition,
+    BackupList, CreateBackupTarget, EXPORT_FAILED, FileSearch, GuestAgent, JobProgress,
+    VmDefinition,
 };
 use godwit_proto::api::{DataUsage, PoolUsage};
 use godwit_proto::cluster::TargetAccess;
 use godwit_proto::codes::CodedError;
 use godwit_proto::id::PoolId;
 use godwit_proto::id::{GuestId, JobId, NodeId, TargetId, VolumeId};
+use tokio::io::AsyncReadExt;
 
 use super::cluster::{BoxFuture, Stream};
 
@@ -86,4 +88,31 @@ pub trait Backups: Send + Sync + 'static {
         node: NodeId,
         volume: VolumeId,
     ) -> BoxFuture<'_, Result<Box<dyn Stream>, CodedError>>;
+
+    /// The first `length` bytes of that content; `None` if they cannot be read.
+    fn volume_head(
+        &self,
+        node: NodeId,
+        volume: VolumeId,
+        length: usize,
+    ) -> BoxFuture<'_, Option<Vec<u8>>> {
+        let export = self.export_volume(node, volume);
+        Box::pin(async move {
+            let (mut stream, mut head) = (export.await.ok()?, vec![0; length]);
+            loop {
+                let offset = stream.read_u64_le().await.ok()?;
+                let size = stream
+                    .read_u32_le()
+                    .await
+                    .ok()
+                    .filter(|size| *size != EXPORT_FAILED)?;
+                let rest = head.get_mut(offset as usize..).unwrap_or_default();
+                let wanted = rest.len().min(size as usize);
+                stream.read_exact(&mut rest[..wanted]).await.ok()?;
+                if size == 0 || wanted == rest.len() {
+                    return Some(head);
+                }
+            }
+        })
+    }
 }

@@ -1,8 +1,12 @@
-//! Rescue boots of canaries. The CD-ROM is blank, so the firmware only waits. Each check ends them.
+//! Rescue boots of canaries. The rescue system only halts. Each check ends them.
 
+use std::io::Cursor;
 use std::time::Duration;
 
-use godwit_proto::api::{CreateVolume, Guest, RescueFirmware, RescueGuest, Volume};
+use godwit_client::NewImage;
+use godwit_proto::api::{
+    CreateVolume, Guest, Image, Provisioning, RescueFirmware, RescueGuest, Startup, Volume,
+};
 use godwit_proto::codes::CodedError;
 
 use crate::journal::Check;
@@ -10,6 +14,27 @@ use crate::workload::{Failure, Target, Workload, require, retry};
 
 const CDROM_BYTES: u64 = 1 << 20;
 const CDROM_SUFFIX: &str = "-rescue";
+
+/// An El Torito CD for a BIOS.
+fn halting_cd() -> Vec<u8> {
+    let mut cd = vec![0; CDROM_BYTES as usize];
+    let parts: [(usize, usize, &[u8]); 5] = [
+        (17, 0, b"\0CD001\x01EL TORITO SPECIFICATION"),
+        (17, 0x47, &[19]),
+        // The catalog names the code in sector 20.
+        (19, 0, &[1]),
+        (
+            19,
+            28,
+            &[0xaa, 0x55, 0x55, 0xaa, 0x88, 0, 0, 0, 0, 0, 4, 0, 20],
+        ),
+        (20, 0, &[0xf4, 0xeb, 0xfd]),
+    ];
+    for (sector, offset, bytes) in parts {
+        cd[sector * 2048 + offset..][..bytes.len()].copy_from_slice(bytes);
+    }
+    cd
+}
 
 impl Workload {
     pub(crate) fn rescue(&mut self, target: &mut impl Target, vm: &str) -> Result<String, Failure> {
@@ -22,7 +47,15 @@ impl Workload {
             let beside: Volume = api.show(&disk.volume.id).wait()?;
             let name = format!("{vm}-{}{CDROM_SUFFIX}", self.volumes.len() + 1);
             self.volumes.push(name.clone());
+            let image = NewImage {
+                name: &name,
+                size_bytes: CDROM_BYTES,
+                startup: Some(Startup::Nothing),
+                provisioning: &Provisioning::default(),
+            };
+            let image = api.block_on(api.import_image(image, Cursor::new(halting_cd()), |_| ()))?;
             let cdrom = CreateVolume {
+                image: Some(image.id.clone()),
                 node: beside.node.map(|node| node.name),
                 replicas: beside.replication.map(|found| found.wanted),
                 ..CreateVolume::new(&name, &beside.pool.name, CDROM_BYTES)
@@ -32,6 +65,7 @@ impl Workload {
                 delete_volume: true,
                 firmware: Some(RescueFirmware::Bios),
             };
+            api.delete::<Image>(&image.id).wait()?;
             api.rescue_guest(vm, &request).wait()?;
         }
         self.start(target, vm)

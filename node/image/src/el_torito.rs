@@ -18,8 +18,9 @@ pub const HEAD_BYTES: usize = ((RECORD + 1) * SECTOR) as usize;
 
 /// Whether any firmware may boot the CD that begins with `head`.
 #[must_use]
-pub fn has_catalog(head: &[u8; HEAD_BYTES]) -> bool {
-    head[(RECORD * SECTOR) as usize..].starts_with(NAME)
+pub fn has_catalog(head: &[u8]) -> bool {
+    head.get((RECORD * SECTOR) as usize..)
+        .is_some_and(|record| record.starts_with(NAME))
 }
 
 /// Whether BIOS and whether UEFI starts the CD.

@@ -1,10 +1,11 @@
 //! Adds to an audit record what its path does not show: where something went, and which roles were granted (ACC-33).
 
-use godwit_proto::api::AuditRecord;
+use godwit_proto::api::{AuditOutcome, AuditRecord};
 use godwit_proto::cluster::{
     AccessCommand, BackupCommand, Command, Grant, GuestCommand, GuestControl, MigrationCommand,
     ObjectRef, ReplicaChange, ResourceCommand, RetentionChange, Task, project_name,
 };
+use godwit_proto::codes::CodedError;
 
 use super::gate::shorten;
 use super::{Access, Scoped, lock};
@@ -50,6 +51,21 @@ impl Scoped<'_> {
 }
 
 impl Access {
+    /// Returns a function that writes a second record, if the request fails after its response has begun.
+    pub(crate) fn late_failure(&self) -> impl Fn(&CodedError) + use<> {
+        let (cluster, record) = (self.cluster.clone(), lock(&self.record).clone());
+        move |error| {
+            if let Some(record) = record.clone() {
+                cluster.audit(AuditRecord {
+                    at: crate::service::now().into(),
+                    outcome: AuditOutcome::Failed,
+                    code: Some(error.code().exit_code()),
+                    ..record
+                });
+            }
+        }
+    }
+
     /// Writes a record, and a second one for another project in which the request creates something.
     pub(super) fn audit(&self, record: AuditRecord) {
         let project = lock(&self.receiving_project).take();

@@ -212,6 +212,15 @@ impl Images for ClusterCopy {
 }
 
 impl Backups for ClusterCopy {
+    fn volume_head(
+        &self,
+        node: NodeId,
+        volume: VolumeId,
+        length: usize,
+    ) -> BoxFuture<'_, Option<Vec<u8>>> {
+        self.real.volume_head(node, volume, length)
+    }
+
     constant! {
         job_progress(NodeId, JobId) -> Option<api::JobProgress> = None;
     }

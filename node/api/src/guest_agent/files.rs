@@ -1,10 +1,13 @@
 //! Copies a file out of or into a guest, one part at a time (GA-04).
 
+use std::time::Duration;
+
 use data_encoding::{BASE64, HEXLOWER};
 use godwit_proto::api::GuestFile;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_system::random;
 use serde_json::{Value, json};
+use tokio::time::sleep;
 
 use super::Agent;
 
@@ -13,6 +16,8 @@ pub(crate) const PART_BYTES: usize = 192 << 10;
 /// The limit for a file without a size, as in `/proc`, which may be endless.
 const MAX_UNSIZED_BYTES: u64 = 64 << 20;
 const MAX_PATH_BYTES: usize = 4096;
+const CLEANUP_ATTEMPTS: u32 = 10;
+const CLEANUP_PAUSE: Duration = Duration::from_millis(if cfg!(test) { 10 } else { 30_000 });
 
 /// Finds the file to replace, and creates a private one beside it. The agent itself would create it writable for everyone.
 const PREPARE: &str = r#"
@@ -82,7 +87,10 @@ impl Drop for OpenFile {
     fn drop(&mut self) {
         let (agent, arguments) = (self.agent.for_cleanup(), json!({"handle": self.handle}));
         if self.is_open {
-            tokio::spawn(async move { agent.attempt("guest-file-close", arguments).await });
+            clean_up(agent, move |agent| {
+                let arguments = arguments.clone();
+                async move { agent.attempt("guest-file-close", arguments).await.map(drop) }
+            });
         }
     }
 }
@@ -213,7 +221,25 @@ impl Upload {
 impl Drop for Temporary {
     fn drop(&mut self) {
         if let (agent, Some(path)) = (self.0.clone(), self.1.take()) {
-            tokio::spawn(async move { agent.script(r#"rm -f "$1""#, &[&path]).await });
+            clean_up(agent, move |agent| {
+                let path = path.clone();
+                async move { agent.script(r#"rm -f "$1""#, &[&path]).await.map(drop) }
+            });
         }
     }
+}
+
+/// Runs in the background. A copy often fails because the agent is unavailable, so this waits some minutes for it.
+fn clean_up<F>(agent: Agent, step: impl Fn(Agent) -> F + Send + 'static)
+where
+    F: Future<Output = Result<(), CodedError>> + Send,
+{
+    tokio::spawn(async move {
+        for _ in 0..CLEANUP_ATTEMPTS {
+            match step(agent.clone()).await {
+                Err(error) if error.code() == ErrorCode::WrongState => sleep(CLEANUP_PAUSE).await,
+                _ => return,
+            }
+        }
+    });
 }

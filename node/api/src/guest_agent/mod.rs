@@ -70,8 +70,10 @@ impl Agent {
                 }
                 // Requests that wait for an unresponsive agent find it in use by each other.
                 AgentReply::NotSent if !was_unresponsive => (
-                    format!("VM {vm} is paused or starting, or its guest agent is in use"),
-                    "check the VM with `godwit vm show`, and try again",
+                    format!(
+                        "VM {vm} is starting or stalled, or another request is waiting for its guest agent"
+                    ),
+                    "check the VM with `godwit vm show` and the guest with `godwit vm console`, and try again",
                 ),
                 AgentReply::NotSent | AgentReply::Unresponsive => {
                     was_unresponsive = true;

@@ -5,6 +5,7 @@ use std::fs::{self, File};
 use std::io::{Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use data_encoding::BASE64;
 
@@ -221,4 +222,37 @@ async fn a_file_that_shrinks_while_it_is_read_is_no_complete_copy() {
             .unwrap()
             .is_empty()
     );
+}
+
+#[tokio::test]
+async fn a_failed_copy_is_cleaned_up_when_the_agent_returns() {
+    let (honest, guest) = agent(honest);
+    let is_away = Arc::new(AtomicBool::new(false));
+    let is_unreachable = is_away.clone();
+    let transport = move |request| match is_unreachable.load(Ordering::Relaxed) {
+        true => Box::pin(std::future::ready(Ok(AgentReply::Absent))) as BoxFuture<'static, _>,
+        false => (honest.transport)(request),
+    };
+    let agent = Agent {
+        vm: "web".into(),
+        transport: Arc::new(transport),
+        request: None,
+    };
+    let dir = tempfile::tempdir().unwrap();
+    let mut upload = Upload::begin(&agent, dir.path().to_str().unwrap(), "file")
+        .await
+        .unwrap();
+    is_away.store(true, Ordering::Relaxed);
+    upload.write(b"new").await.unwrap_err();
+    drop(upload);
+    tokio::task::yield_now().await;
+    is_away.store(false, Ordering::Relaxed);
+    let is_clean =
+        || fs::read_dir(dir.path()).unwrap().count() == 0 && guest.lock().unwrap().files.is_empty();
+    assert!(!is_clean());
+    let deadline = Instant::now() + Duration::from_secs(30);
+    while !is_clean() {
+        assert!(Instant::now() < deadline);
+        sleep(Duration::from_millis(5)).await;
+    }
 }

@@ -10,6 +10,8 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use data_encoding::BASE64;
 use godwit_control_plane::feature_level::Requirement;
+use godwit_control_plane::state::JobPlace;
+use godwit_image::el_torito;
 use godwit_proto::api::{
     self, AddGuestSshKeys, ExecInGuest, ExecResult, GuestFile, GuestUser, RescueFirmware,
     RescueGuest, SetGuestPassword,
@@ -43,6 +45,7 @@ use crate::service::Api;
 use crate::time_limit::TimeLimit;
 use crate::{find, placing};
 
+const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
 const BINARY: &str = "application/octet-stream";
 /// How long a client may send nothing of a file.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(60);
@@ -146,8 +149,11 @@ async fn exec(
 ) -> Result<Response, ApiError> {
     let command = Vec::from_iter(request.command.iter().map(String::as_str));
     let executable = command.first().copied().unwrap_or_default();
-    // A whole command line in one word is a common mistake, and its arguments may be secret.
-    let first_word = executable.split_whitespace().next().unwrap_or_default();
+    // A whole command line in one word is a common mistake, and its arguments or variables may be secret.
+    let first_word = executable
+        .split(|next: char| next.is_whitespace() || next == '=')
+        .next()
+        .unwrap_or_default();
     let agent = agent_of(&api, &name, &format!("command {first_word}")).await?;
     check_text("command", executable, &[])?;
     if command.iter().any(|word| word.contains('\0')) {
@@ -262,11 +268,15 @@ async fn read_file(
     // A directory can be opened, and fails only here.
     let mut part = Ok(file.next().await?);
     let (sender, parts) = mpsc::channel(2);
+    let audit_failure = api.access.late_failure();
     tokio::spawn(async move {
         while !part.as_ref().is_ok_and(Vec::is_empty) {
             let has_failed = part
                 .as_ref()
-                .inspect_err(|error| tracing::info!(%error, "a copy from a guest failed"))
+                .inspect_err(|error| {
+                    tracing::info!(%error, "a copy from a guest failed");
+                    audit_failure(error);
+                })
                 .is_err();
             if sender.send(part.map(Bytes::from)).await.is_err() || has_failed {
                 return;
@@ -328,10 +338,41 @@ async fn write_file(
     Ok(json(StatusCode::OK, &file.commit(mode).await?))
 }
 
+/// Firmware would silently boot the VM's own disk instead. A volume that cannot be read now is left to the start.
+async fn check_bootable(api: &Api, vm: &str, volume: &str) -> Result<(), CodedError> {
+    api.refresh(false).await?;
+    let (place, id) = api.look(|state| {
+        find::guest(state, vm)?;
+        let volume = state.resolve::<Volume>(volume)?;
+        let place = volume
+            .attached
+            .is_none()
+            .then(|| state.place_of_volume(volume));
+        Ok::<_, CodedError>((place, volume.id))
+    })?;
+    let Some(JobPlace::On(node)) = place else {
+        return Ok(());
+    };
+    match timeout(
+        HEAD_TIMEOUT,
+        api.cluster.volume_head(node, id, el_torito::HEAD_BYTES),
+    )
+    .await
+    {
+        Ok(Some(head)) if !el_torito::has_catalog(&head) => Err(CodedError::new(
+            RequestInvalid,
+            "this is not a bootable ISO image",
+        )
+        .with_fix("use the ISO image of a rescue or live system, and compare its checksum")),
+        _ => Ok(()),
+    }
+}
+
 async fn begin_rescue(
     api: Api,
     Update(name, asked, request): Update<RescueGuest>,
 ) -> Result<Response, ApiError> {
+    check_bootable(&api, &name, &request.volume).await?;
     api.change_object::<Guest>(&asked, |state| {
         let guest = find::guest(state, &name)?;
         placing::check_firmware_memory(guest.template.memory_bytes)?;

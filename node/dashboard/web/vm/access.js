@@ -2,7 +2,7 @@
 // The tab "Access" of a VM's page: passwords and SSH keys through the guest agent, and a rescue boot.
 
 import { mayOperate } from '../access.js';
-import { send } from '../api.js';
+import { Failure, send } from '../api.js';
 import { h } from '../dom.js';
 import { choice, entry, form, lines, text } from '../form.js';
 import { bytes } from '../format.js';
@@ -79,11 +79,13 @@ export function accessTab() {
     if (!images.length) return h('p', { class: 'empty' }, 'To boot a rescue system, ', h('a', { href: '#/new/image' }, 'add its ISO image'), ' first.');
     /** @type {(report: (doing: string) => void) => Promise<void>} */
     const boot = async (report) => {
+      // An image without a UEFI boot loader may still have one for a BIOS.
+      const needsBios = db.images.get(values.image)?.startup === 'nothing';
+      if (needsBios && values.firmware === 'uefi') throw new Failure({ message: 'the image has no UEFI boot loader', fix: 'choose the firmware Automatic' });
       const question = { title: `Shut down ${guest.name} for a rescue boot?`, text: 'Its power button is pressed. If it is still running after its grace period, its power is cut.', yes: 'Shut down and boot', danger: true };
       if (guest.node && await ask(question) === null) return;
+      const firmware = values.firmware || (needsBios ? 'bios' : undefined);
       report('Copying the image…');
-      // An image without a UEFI boot loader may still have one for a BIOS.
-      const firmware = values.firmware || (db.images.get(values.image)?.startup === 'nothing' ? 'bios' : undefined);
       await withNewVolume(guest, { pool: usualPool(guest), size_bytes: 0, image: values.image }, 'cdrom', async (/** @type {string} */ volume) => {
         const request = { volume, delete_volume: true, firmware };
         await rehearse(guest, request);
@@ -96,7 +98,7 @@ export function accessTab() {
     };
     const select = choice(values, 'image', [['', 'Choose an image'], ...images.map((image) => [image.id, `${image.name}, ${bytes(image.size_bytes)}`])]);
     select.required = true;
-    return form(views.rescue, 'Boot rescue system', boot, entry('ISO image', select, 'It boots once, with the VM’s disks attached. If it is not bootable, the VM’s own disk boots'),
+    return form(views.rescue, 'Boot rescue system', boot, entry('ISO image', select, 'It boots once, with the VM’s disks attached'),
       entry('Firmware', choice(values, 'firmware', [['', 'Automatic'], ['uefi', 'UEFI'], ['bios', 'BIOS']])));
   }
 

@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use godwit_client::{Part, StopMode};
-use godwit_image::el_torito;
+use godwit_client::StopMode;
 use godwit_proto::api::{Guest, RescueFirmware, RescueGuest, StartGuest, Startup};
 use godwit_proto::cluster::FeatureLevel;
 use godwit_proto::codes::{CodedError, ErrorCode};
@@ -77,7 +76,7 @@ impl Rescue {
             firmware: self.firmware.or(needs_bios.then_some(RescueFirmware::Bios)),
         };
         // Whatever can be known is checked while the VM still runs.
-        let prepared = check_bootable(session, iso, &volume.id)
+        let prepared = check_firmware(self.firmware, needs_bios)
             .and_then(|()| rehearse(session, &guest, &request))
             .and_then(|()| stop(session, &guest))
             .and_then(|()| session.written(session.client.rescue_guest(&guest.id, &request)));
@@ -124,26 +123,14 @@ impl Rescue {
 /// See `check_firmware_memory` of the API.
 const MIN_MEMORY_BYTES: u64 = 128 << 20;
 
-/// Firmware would silently boot the VM's own disk instead.
-fn check_bootable(session: &Session, iso: &str, volume: &str) -> Result<(), CodedError> {
-    let mut head = [0; el_torito::HEAD_BYTES];
-    session.client.block_on(async {
-        let mut export = session.client.export_volume(volume).await?;
-        while let Part::Data(offset, data) = export.next().await?
-            && let Some(place) = head.get_mut(offset as usize..)
-        {
-            let length = place.len().min(data.len());
-            place[..length].copy_from_slice(&data[..length]);
-        }
-        Ok::<_, CodedError>(())
-    })?;
-    match el_torito::has_catalog(&head) {
-        true => Ok(()),
-        false => Err(CodedError::new(
+fn check_firmware(wanted: Option<RescueFirmware>, needs_bios: bool) -> Result<(), CodedError> {
+    match needs_bios && wanted == Some(RescueFirmware::Uefi) {
+        true => Err(CodedError::new(
             ErrorCode::RequestInvalid,
-            format!("{iso} is not a bootable ISO image"),
+            "the image has no UEFI boot loader",
         )
-        .with_fix("use the ISO image of a rescue or live system, and compare its checksum")),
+        .with_fix("omit --firmware")),
+        false => Ok(()),
     }
 }
 
