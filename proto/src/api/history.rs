@@ -16,7 +16,7 @@ pub struct History {
     /// The migrations, failovers and backups that have completed, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub marks: Vec<HistoryMark>,
-    /// Whether so many nodes did not respond that samples may be missing.
+    /// Whether samples may be missing, because all of their copies are damaged or on nodes that did not respond.
     #[serde(default, skip_serializing_if = "super::is_false")]
     pub incomplete: bool,
 }
@@ -121,7 +121,7 @@ pub struct PoolHistory {
     pub nodes: Vec<NodePoolHistory>,
     /// The interval of a sample.
     pub step_seconds: u32,
-    /// Whether so many nodes did not respond that samples may be missing.
+    /// Whether samples may be missing, because all of their copies are damaged or on nodes that did not respond.
     #[serde(default, skip_serializing_if = "super::is_false")]
     pub incomplete: bool,
 }
@@ -160,7 +160,7 @@ pub struct LoadSummary {
     pub nodes: Vec<AverageLoad>,
     /// The VMs that have samples and still exist, highest CPU usage first.
     pub guests: Vec<AverageLoad>,
-    /// Whether so many nodes did not respond that samples may be missing.
+    /// Whether samples may be missing, because all of their copies are damaged or on nodes that did not respond.
     #[serde(default, skip_serializing_if = "super::is_false")]
     pub incomplete: bool,
 }

@@ -132,8 +132,8 @@ impl SeriesFile {
         ))
     }
 
-    /// The points of a query that have samples or marks.
-    pub(super) fn read(&self, query: &HistoryQuery) -> io::Result<Vec<HistoryPoint>> {
+    /// The points of a query that have samples or marks, and whether any of its slots is damaged.
+    pub(super) fn read(&self, query: &HistoryQuery) -> io::Result<(Vec<HistoryPoint>, bool)> {
         let tier = usize::from(query.tier).min(TIERS.len() - 1);
         let (step, count) = (u64::from(TIERS[tier].0), TIERS[tier].1);
         let first = (query.from / step) as u32;
@@ -141,6 +141,8 @@ impl SeriesFile {
         let before_wrap = wanted.min(count - first % count);
         let mut bytes = self.slots(offset(tier, first % count), before_wrap)?;
         bytes.extend(self.slots(offset(tier, 0), wanted - before_wrap)?);
+        let is_damaged = (bytes.as_chunks().0.iter())
+            .any(|bytes| *bytes != [0; SLOT_BYTES] && Slot::decode(bytes).is_none());
         let slots = (u64::from(first)..).zip(bytes.as_chunks().0);
         let slots = Vec::from_iter(slots.filter_map(|(number, bytes)| {
             Slot::decode(bytes).filter(|slot| u64::from(slot.number) == number)
@@ -166,7 +168,7 @@ impl SeriesFile {
                 values: std::array::from_fn(mean),
             }
         });
-        Ok(points.collect())
+        Ok((points.collect(), is_damaged))
     }
 
     pub(super) fn content(&self) -> io::Result<Vec<u8>> {
@@ -242,6 +244,7 @@ mod tests {
         Vec::from_iter(
             file.read(&query)
                 .unwrap()
+                .0
                 .iter()
                 .map(|point| point.values[0]),
         )
@@ -299,7 +302,7 @@ mod tests {
         other.add((NOW - 30 + 7200) * 1000, 10_000, [9; 7]).unwrap();
         one.merge(&other.content().unwrap(), NOW).unwrap();
         let query = HistoryQuery::new(Vec::new(), (NOW - 60, NOW), NOW, 360);
-        let points = one.read(&query).unwrap().into_iter();
+        let points = one.read(&query).unwrap().0.into_iter();
         assert_eq!(
             Vec::from_iter(points.map(|it| (it.values[0], it.marks))),
             [(1, 0), (2, 4)]
@@ -319,7 +322,7 @@ mod tests {
         new.merge(&old.content().unwrap(), NOW).unwrap();
         send(&new, 300);
         for age in [3600, DAY, 7 * DAY, 300 * DAY] {
-            let points = new
+            let (points, _) = new
                 .read(&HistoryQuery::new(Vec::new(), (NOW - age, NOW), NOW, 4))
                 .unwrap();
             let covered_ms: u64 = points.iter().map(|point| point.covered_ms).sum();

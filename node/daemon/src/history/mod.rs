@@ -11,10 +11,10 @@ mod keepers;
 mod maintenance;
 mod sender;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use godwit_api::StoredHistory;
@@ -32,7 +32,7 @@ use self::keepers::{COPIES, Keepers};
 use crate::consensus::cluster_log::ClusterLog;
 use crate::host::clock::now_millis;
 use crate::rpc::peer::{ask, parse_document, peer_of};
-use crate::threads::run_blocking;
+use crate::threads::{locked, run_blocking};
 
 /// How long a node may take for a request, its disk included.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -44,7 +44,13 @@ const LAST_NODE_TIMEOUT: Duration = Duration::from_millis(500);
 const MAX_AGE_MS: u32 = 3_700_000;
 const MAX_LENGTH_MS: u32 = 600_000;
 
-type Points = BTreeMap<String, Vec<HistoryPoint>>;
+/// One node's response to a read, by the names of the series.
+#[derive(Default, serde::Serialize, serde::Deserialize)]
+struct Found {
+    points: BTreeMap<String, Vec<HistoryPoint>>,
+    /// The series of which samples in the query's time cannot be read.
+    damaged: BTreeSet<String>,
+}
 
 /// This node's part of the stored history, and its access to the rest.
 pub(crate) struct Archive {
@@ -54,6 +60,8 @@ pub(crate) struct Archive {
     peers: Peers,
     /// Held by the thread that uses the files, so that a hanging disk blocks only one.
     disk: Arc<Semaphore>,
+    /// The series whose damage is in the log already.
+    logged_damage: Mutex<BTreeSet<String>>,
 }
 
 impl Archive {
@@ -65,6 +73,7 @@ impl Archive {
             log,
             peers,
             disk,
+            logged_damage: Mutex::default(),
         })
     }
 
@@ -98,8 +107,16 @@ impl Archive {
             // Boxed, because it sends requests itself.
             HistoryRequest::HandOver => Box::pin(self.hand_over_all()).await?,
             HistoryRequest::Read(query) => {
-                let points = self.with_files(move |dir| read(dir, &query)).await?;
-                return Ok(PeerResponse::Text(serde_json::to_string(&points).ok()));
+                let found = self.with_files(move |dir| read(dir, &query)).await?;
+                let mut logged = locked(&self.logged_damage);
+                for name in found
+                    .damaged
+                    .iter()
+                    .filter(|name| logged.insert((*name).clone()))
+                {
+                    tracing::warn!(file = %self.dir.join(name).display(), "a history file is damaged; check the disk");
+                }
+                return Ok(PeerResponse::Text(serde_json::to_string(&found).ok()));
             }
         }
         Ok(PeerResponse::Done)
@@ -116,9 +133,10 @@ impl Archive {
         let mut responses = futures_util::stream::FuturesUnordered::from_iter(requests);
         let mut merged = BTreeMap::<SeriesId, BTreeMap<u64, HistoryPoint>>::new();
         let mut missing = keepers.len();
+        let (mut damaged, mut intact) = (BTreeSet::new(), BTreeSet::new());
         let is_complete = |missing| missing < COPIES.min(keepers.len());
         loop {
-            let limit = if is_complete(missing) {
+            let limit = if is_complete(missing) && damaged.is_subset(&intact) {
                 LAST_NODE_TIMEOUT
             } else {
                 2 * REQUEST_TIMEOUT
@@ -126,11 +144,18 @@ impl Archive {
             let Ok(Some(response)) = timeout(limit, responses.next()).await else {
                 break;
             };
-            let Ok(found) = response.and_then(parse_document::<Points>) else {
+            let Ok(found) = response.and_then(parse_document::<Found>) else {
                 continue;
             };
             missing -= 1;
+            let whole = found
+                .points
+                .keys()
+                .filter(|name| !found.damaged.contains(*name));
+            intact.extend(whole.cloned());
+            damaged.extend(found.damaged);
             for (series, points) in found
+                .points
                 .into_iter()
                 .filter_map(|(name, points)| Some((name.parse().ok()?, points)))
             {
@@ -150,7 +175,7 @@ impl Archive {
             .map(|(series, points)| (series, points.into_values().collect()));
         StoredHistory {
             series: series.collect(),
-            is_incomplete: !is_complete(missing),
+            is_incomplete: !is_complete(missing) || !damaged.is_subset(&intact),
         }
     }
 
@@ -235,21 +260,25 @@ fn list(dir: &Path) -> io::Result<Vec<SeriesId>> {
         .collect())
 }
 
-fn read(dir: &Path, query: &HistoryQuery) -> io::Result<Points> {
+fn read(dir: &Path, query: &HistoryQuery) -> io::Result<Found> {
     let mut series = query.series.clone();
     if series.is_empty() {
         series = list(dir)?;
         series.retain(|one| !matches!(one, SeriesId::Pool(..)));
     }
-    let found = series.into_iter().filter_map(|series| {
-        let name = series.to_string();
-        let points = SeriesFile::open(&dir.join(&name), false)
-            .ok()?
-            .read(query)
-            .ok()?;
-        (!points.is_empty()).then_some((name, points))
-    });
-    Ok(found.collect())
+    let mut found = Found::default();
+    for name in series.iter().map(ToString::to_string) {
+        let read = SeriesFile::open(&dir.join(&name), false).and_then(|file| file.read(query));
+        let (points, is_damaged) =
+            read.unwrap_or_else(|error| (Vec::new(), error.kind() != io::ErrorKind::NotFound));
+        if is_damaged {
+            found.damaged.insert(name.clone());
+        }
+        if !points.is_empty() {
+            found.points.insert(name, points);
+        }
+    }
+    Ok(found)
 }
 
 #[cfg(test)]
@@ -257,6 +286,21 @@ mod tests {
     use godwit_proto::id::GuestId;
 
     use super::*;
+
+    #[test]
+    fn a_read_names_the_series_that_are_damaged_or_unreadable() {
+        let (dir, now) = (tempfile::tempdir().unwrap(), 1_800_000_000);
+        let series = [1, 2, 3, 4].map(|number| SeriesId::Guest(GuestId::from_bytes([number; 16])));
+        let [whole, garbled, unreadable, _missing] = series.map(|one| one.to_string());
+        let file = create(dir.path(), series[0]).unwrap();
+        file.add((now - 60) * 1000, 10_000, [1; 7]).unwrap();
+        std::fs::write(dir.path().join(&garbled), [0x55; 40_000]).unwrap();
+        std::fs::create_dir(dir.path().join(&unreadable)).unwrap();
+        let query = HistoryQuery::new(series.into(), (now - 3600, now), now, 360);
+        let found = read(dir.path(), &query).unwrap();
+        assert_eq!(Vec::from_iter(found.points.into_keys()), [whole]);
+        assert_eq!(found.damaged, [garbled, unreadable].into());
+    }
 
     #[test]
     fn a_batch_is_not_confirmed_if_one_of_its_files_lacks_space() {
