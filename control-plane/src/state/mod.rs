@@ -120,6 +120,7 @@ pub use rebalance::rebalance_migration_id;
 pub use refusal::{JOIN_ANEW, Refusal};
 pub use resource::check_volume_name;
 pub use roll::upgrade_migration_id;
+pub use rescue::check_not_in_rescue;
 pub use snapshot::{Frozen, Restore, RestoreError};
 pub use table::not_found;
 pub(crate) use volume_content::may_be_created_blank;

@@ -104,7 +104,10 @@ pub(super) fn has_reset(guest: &Guest, report: &GuestReport) -> bool {
 }
 
 /// Rejects what would be lost when the VM gets its own template back, or would make the rescue system permanent.
-pub(super) fn check_not_in_rescue(guest: &Guest) -> Result<(), Refusal> {
+///
+/// # Errors
+/// The VM is in a rescue boot.
+pub fn check_not_in_rescue(guest: &Guest) -> Result<(), Refusal> {
     match guest.controls.rescue {
         None => Ok(()),
         Some(_) => Err(Refusal::guest_state(

@@ -27,6 +27,11 @@ pub(crate) fn plan<'a>(
     let devices = Devices::of(context, object, spec)?;
     let node = context.node(object, spec.node.as_deref())?;
     let existing = current.vms.existing(object)?;
+    // Its document shows the rescue system's settings, so a comparison would be wrong.
+    if existing.is_some_and(|vm| vm.rescue) {
+        let fix = "end that first with `godwit vm rescue --end`";
+        return Err(object.error("name", "the VM is in a rescue boot", fix));
+    }
     let request = match existing {
         Some(vm) => resulting(spec, vm),
         None => new(object, spec, &devices),

@@ -6,6 +6,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use godwit_control_plane::feature_level::requirement;
 use godwit_control_plane::plan::check_room;
+use godwit_control_plane::state::check_not_in_rescue;
 use godwit_control_plane::{advice, grace};
 use godwit_proto::api::CreateGuest;
 use godwit_proto::cluster::{Applied, FailoverPolicy, Guest, GuestEdit, GuestTemplate, ObjectRef};
@@ -177,6 +178,13 @@ impl<'a> Change<'a> {
         // The default would silently be used instead of an invalid grace period.
         if let Some(seconds) = config.labels.value(grace::LABEL)
             && before.labels.value(grace::LABEL) != Some(seconds)
+        // A value that equals the rescue system's looks like no change, and would be lost with it.
+        if let Some(rescue) = &guest.controls.rescue {
+            let mut own = GuestConfig::with(guest, &rescue.original);
+            if (self.edit)(&mut own).is_ok() && own.template != rescue.original {
+                check_not_in_rescue(guest).map_err(|refusal| refusal.to_coded_error())?;
+            }
+        }
         {
             grace::parse(seconds)?;
         }

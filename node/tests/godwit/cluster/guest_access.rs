@@ -129,6 +129,13 @@ fn a_rescue_system_boots_once_and_its_reboot_boots_the_disk() {
     cluster.run(0, "node uncordon a");
     cluster.run(0, "vm stop web --force");
 
+    // The rescue system has this value already, so the change must not pass as done.
+    cluster.run(0, "vm set web --firmware uefi");
+    cluster.run(0, "vm rescue web --iso live --firmware bios");
+    cluster.fails(0, "vm set web --firmware bios", "rescue");
+    cluster.run(0, "vm stop web --force");
+    cluster.run(0, "vm set web --firmware bios");
+
     cluster.run(0, "vm rescue web --iso repair");
     wait_for_log("", "from the disk");
     wait_for_log("--previous", "repaired");
