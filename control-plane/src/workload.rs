@@ -112,6 +112,7 @@ impl Workload {
                 bridge: format!("br{number}"),
                 subnet: None,
                 vlan: None,
+                nat: godwit_proto::cluster::NatOptions::default(),
             }));
         }
         for number in 0..size.nodes {

@@ -89,6 +89,7 @@ mod tests {
             bridge: "br0".into(),
             subnet: None,
             vlan: None,
+            nat: godwit_proto::cluster::NatOptions::default(),
         };
         workload.apply(Command::Resource(alias)).unwrap();
         let none: Vec<String> = Vec::new();

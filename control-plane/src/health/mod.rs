@@ -12,7 +12,8 @@ mod tracker;
 use std::collections::{BTreeMap, BTreeSet};
 
 use godwit_proto::cluster::{
-    Fault, Guest, NetworkFault, Node, Owner, PlacementRule, PoolFault, PoolKind, Strength,
+    Fault, Guest, NetworkFault, Node, Owner, PlacementRule, PoolFault, PoolKind, PortHost,
+    Strength, VmNetworkFault,
 };
 use godwit_proto::id::{GuestId, NodeId, PoolId};
 
@@ -21,6 +22,8 @@ use crate::state::State;
 
 pub use text::{describe, describe_pause, summary};
 pub use tracker::{Faults, Tracker};
+
+const MAX_NETWORK_WARNINGS: usize = 4;
 
 /// The conditions of the nodes that hold a lease. It costs nothing while all are healthy.
 #[derive(Debug)]
@@ -87,6 +90,36 @@ pub(crate) fn reported_guest(state: &State, node: NodeId, id: GuestId) -> Option
     state.guest(id).filter(is_there)
 }
 
+/// What nodes report about the published ports, the LAN address and the connections of a VM.
+#[must_use]
+pub fn network_warnings(state: &State, guest: &Guest) -> Vec<String> {
+    let is_everywhere = guest
+        .details
+        .ports
+        .iter()
+        .any(|port| port.host == PortHost::AllNodes);
+    // A worker could name any VM.
+    let nodes: Vec<_> = match is_everywhere {
+        true => with_conditions(state).collect(),
+        false => guest
+            .ownership
+            .runners()
+            .filter_map(|(node, _)| state.node(node))
+            .collect(),
+    };
+    let found = nodes
+        .into_iter()
+        .filter(|node| state.holds_lease(node.id))
+        .flat_map(|node| {
+            let own = node
+                .conditions
+                .iter()
+                .filter(|one| matches!(one.fault, Fault::VmNetwork(id, _) if id == guest.id));
+            own.map(move |one| format!("on node {}, {}", node.meta.name, one.detail))
+        });
+    found.take(MAX_NETWORK_WARNINGS).collect()
+}
+
 /// The fault of a pool on a node.
 #[must_use]
 pub fn pool_fault(state: &State, node: NodeId, pool: PoolId) -> Option<Fault> {
@@ -95,14 +128,17 @@ pub fn pool_fault(state: &State, node: NodeId, pool: PoolId) -> Option<Fault> {
 
 /// Whether a node with `fault` is unfit for a VM.
 pub(crate) fn excludes(state: &State, guest: &Guest, fault: Fault) -> bool {
-    matches!(fault, Fault::Silent | Fault::DataDirectory) || is_needed_by(state, guest, fault)
+    // A VM does not leave because of its address: a conflict would follow it.
+    matches!(fault, Fault::Silent | Fault::DataDirectory)
+        || fault == Fault::VmNetwork(guest.id, VmNetworkFault::Address)
+        || is_needed_by(state, guest, fault)
 }
 
 /// Whether `fault` takes a network or a pool from a VM.
 pub(crate) fn is_needed_by(state: &State, guest: &Guest, fault: Fault) -> bool {
     let template = &guest.template;
     match fault {
-        Fault::Network(_, NetworkFault::Mtu) => false,
+        Fault::Network(_, NetworkFault::Mtu | NetworkFault::Impaired) => false,
         Fault::Network(id, _) => template.networks.iter().any(|nic| nic.network == id),
         Fault::Pool(id, _) => state.volumes_of(template).any(|volume| volume.pool == id),
         // The pool's probe misses a fault that only real writes meet.
@@ -115,6 +151,7 @@ pub(crate) fn is_needed_by(state: &State, guest: &Guest, fault: Fault) -> bool {
         | Fault::DiskStalled(_)
         | Fault::DiskErrors(_)
         | Fault::BackupUnreadable(_)
+        | Fault::VmNetwork(..)
         | Fault::DataDirectory => false,
     }
 }

@@ -63,7 +63,8 @@ fn only_a_fault_that_concerns_a_vm_keeps_it_off_a_node() {
         Fault::Cpu,
         Fault::Link(node(3)),
     ];
-    let cases = [UNPLUGGED, HANGING, Fault::DataDirectory].map(|fault| (fault, vec![3]));
+    let no_lan = Fault::VmNetwork(VM, godwit_proto::cluster::VmNetworkFault::Address);
+    let cases = [UNPLUGGED, HANGING, Fault::DataDirectory, no_lan].map(|fault| (fault, vec![3]));
     for (fault, expected) in cases
         .into_iter()
         .chain(harmless.map(|fault| (fault, vec![2, 3])))

@@ -1,7 +1,9 @@
 //! The words for conditions and the HA pause, which events, problems, plans, the CLI and the dashboard share.
 
 use godwit_proto::api::Time;
-use godwit_proto::cluster::{Condition, Fault, HaPause, HaPausePhase, NetworkFault, PoolFault};
+use godwit_proto::cluster::{
+    Condition, Fault, HaPause, HaPausePhase, NetworkFault, PoolFault, VmNetworkFault,
+};
 
 use crate::state::State;
 
@@ -29,12 +31,21 @@ pub fn summary(state: &State, fault: Fault) -> String {
                 NetworkFault::NoBridge => "has no working bridge",
                 NetworkFault::NoCarrier => "has no carrier",
                 NetworkFault::Mtu => "drops large frames",
+                NetworkFault::Impaired => "does not fully work",
             };
             format!("network {name} {how}")
         }
         Fault::Link(id) => {
             let name = state.node(id).map_or(DELETED, |node| &node.meta.name);
             format!("the link to node {name} loses packets")
+        }
+        Fault::VmNetwork(id, how) => {
+            let what = match how {
+                VmNetworkFault::Port => "has a port that is not forwarded",
+                VmNetworkFault::Address => "has a LAN address that does not work",
+                VmNetworkFault::Connections => "has too many connections",
+            };
+            format!("VM {} {what}", vm_name(id))
         }
         Fault::Cpu => "its CPU is below the cluster's baseline".into(),
         Fault::Clock => "its clock differs from those of the other nodes".into(),

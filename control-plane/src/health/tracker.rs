@@ -25,7 +25,7 @@ pub struct Tracker(BTreeMap<Fault, History>);
 struct History {
     /// The times of the latest samples with the fault, the newest first.
     seen: VecDeque<Duration>,
-    /// Set while it is reported. The first detail stays, because each change would be a log entry.
+    /// Set while it is reported. The first measurement stays, because each change would be a log entry.
     detail: Option<String>,
     recurrences: u32,
 }
@@ -57,6 +57,7 @@ impl Tracker {
                 .get(MIN_SAMPLES - 1)
                 .is_some_and(|first| now <= *first + WINDOW)
             {
+                history.detail.take_if(|_| fault.has_exact_detail());
                 history.detail.get_or_insert(detail);
             }
         }

@@ -27,6 +27,7 @@ pub(super) fn add(state: &State, found: &mut Vec<Problem>) {
                 .filter_map(|vm| of_vm(state, vm, &mut explanations)),
         );
     }
+    add_vm_networks(state, found);
     add_last_known(state, found);
     add_links(state, found);
     for vm in state.standby_guests() {
@@ -53,6 +54,10 @@ fn of_condition(state: &State, node: &Node, condition: &Condition) -> Option<Pro
     let problem = match condition.fault {
         Fault::Pool(id, _) => Problem::of(Kind::PoolUnavailable, state.pool(id)?).on("node", name),
         Fault::Network(_, NetworkFault::Mtu) => Problem::of(Kind::NetworkDegraded, node),
+        Fault::Network(id, NetworkFault::Impaired) => {
+            let problem = Problem::of(Kind::NatImpaired, state.network(id)?).on("node", name);
+            return Some(problem.because(&format!("on node {name}, {}", condition.detail)));
+        }
         Fault::Network(id, _) => {
             Problem::of(Kind::NetworkDown, state.network(id)?).on("node", name)
         }
@@ -81,9 +86,29 @@ fn of_condition(state: &State, node: &Node, condition: &Condition) -> Option<Pro
             let vm = health::reported_guest(state, node.id, id)?;
             return Some(Problem::of(Kind::VmBackupUnreadable, vm).because(&condition.detail));
         }
-        Fault::Link(_) | Fault::DiskErrors(_) | Fault::DiskRetries(_) => return None,
+        Fault::Link(_) | Fault::DiskErrors(_) | Fault::DiskRetries(_) | Fault::VmNetwork(..) => {
+            return None;
+        }
     };
     Some(problem.because(&health::describe(state, condition)))
+}
+
+/// One problem for each VM, however many nodes report on it.
+fn add_vm_networks(state: &State, found: &mut Vec<Problem>) {
+    let conditions = health::with_conditions(state).flat_map(|node| &node.conditions);
+    let reported = conditions.filter_map(|one| match one.fault {
+        Fault::VmNetwork(id, _) => Some(id),
+        _ => None,
+    });
+    for vm in std::collections::BTreeSet::from_iter(reported)
+        .into_iter()
+        .filter_map(|id| state.guest(id))
+    {
+        let warnings = health::network_warnings(state, vm);
+        if !warnings.is_empty() {
+            found.push(Problem::of(Kind::VmNetwork, vm).because(&warnings.join("; ")));
+        }
+    }
 }
 
 /// The loss of a node repairs none of its hardware, so those alerts must not be resolved.

@@ -252,6 +252,18 @@ const fn wording(kind: Kind) -> (Severity, &'static str, &'static str, &'static 
             "% VMs cannot read an attached backup",
             "Check the target with `godwit backup verify`. If the reads keep failing, remove the disk with `godwit vm disk remove`, and attach an intact backup.",
         ),
+        Kind::NatImpaired => (
+            Warning,
+            "NAT network % does not fully work",
+            "% NAT networks do not fully work",
+            "Remove the cause on that host; `godwit doctor` there has the details.",
+        ),
+        Kind::VmNetwork => (
+            Warning,
+            "VM % has a network problem",
+            "% VMs have network problems",
+            "Remove the cause, or migrate the VM. `godwit vm set` changes its ports and its address.",
+        ),
         Kind::IdentityExpiring => (
             Warning,
             "Identity % is expiring",

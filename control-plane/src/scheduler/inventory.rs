@@ -143,7 +143,12 @@ impl Inventory {
         if node.state == NodeState::Ready && !node.conditions.is_empty() {
             self.with_conditions.insert(node.id);
             for condition in &node.conditions {
-                if condition.fault.guest().is_none() {
+                if condition.fault.guest().is_none()
+                    || matches!(
+                        condition.fault,
+                        Fault::VmNetwork(_, godwit_proto::cluster::VmNetworkFault::Address)
+                    )
+                {
                     self.faults.entry(condition.fault).or_default().insert(slot);
                 }
             }

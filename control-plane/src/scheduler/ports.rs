@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use godwit_proto::cluster::{Guest, Protocol};
+use godwit_proto::cluster::{Guest, PortHost, Protocol};
 use godwit_proto::id::NodeId;
 
 use super::demand::Demand;
@@ -11,11 +11,14 @@ use super::set::Slot;
 /// A port of a node.
 pub(super) type Port = (Protocol, u16);
 
-/// The ports that `guest` publishes, each once.
+/// The ports that `guest` publishes on all addresses of its node, each once. Of a range only the ends count, which keeps
+/// placement cheap; the node reports any other conflict.
 pub(crate) fn host_ports(guest: &Guest) -> Vec<Port> {
-    let published = guest.published_ports();
+    let published = guest
+        .port_mappings()
+        .filter(|port| port.host == PortHost::NODE);
     let mut ports: Vec<Port> = published
-        .map(|port| (port.protocol, port.host_port))
+        .flat_map(|port| [port.first, port.last].map(|number| (port.protocol, number)))
         .collect();
     ports.sort_unstable();
     ports.dedup();

@@ -23,7 +23,7 @@ impl Unfit {
             if health::excludes(state, guest, fault) {
                 unfit.faults.push(fault);
                 unfit.nodes.unite(nodes);
-                if !matches!(fault, Fault::Network(..)) {
+                if !matches!(fault, Fault::Network(..) | Fault::VmNetwork(..)) {
                     unfit.unusable.unite(nodes);
                 }
             }

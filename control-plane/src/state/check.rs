@@ -326,6 +326,15 @@ pub(super) fn settings(settings: &Settings) -> Result<(), Refusal> {
             ));
         }
     }
+    if let Err(expected) = settings
+        .address_range
+        .parse::<godwit_proto::cluster::AddressRange>()
+    {
+        return Err(Refusal::invalid(
+            "address range",
+            format!("must be {expected}"),
+        ));
+    }
     // Every user can read the settings, so the URL must not have credentials.
     let mirror = &settings.image_mirror;
     let is_valid = matches!(mirror.split_once("://"), Some(("http" | "https", rest)) if (1..=500).contains(&rest.len()) && !rest.starts_with('/'))

@@ -150,6 +150,7 @@ impl State {
         self.check_template(new.id, &new.template, new.failover)?;
         self.check_nat_addresses(&new.template)?;
         let mut guest = self.preview(new);
+        self.check_lan_access(&guest)?;
         guest.meta.created = context.now;
         guest.observed.at = context.now;
         self.attach(context, &guest);

@@ -61,6 +61,7 @@ impl State {
             GuestControl::Describe(details) => {
                 guest.details = (**details).clone();
                 check_declared(GuestConfig::of(&guest))?;
+                self.check_lan_access(&guest)?;
                 // Its node needs none of them, and a new generation would invalidate a change that it is applying.
                 self.put_guest(context, guest);
                 let message = format!("updated the settings of VM {name}");

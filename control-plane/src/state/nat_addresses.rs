@@ -1,6 +1,8 @@
 //! Keeps concurrent requests from giving two VMs one address on a NAT network.
 
-use godwit_proto::cluster::{FeatureLevel, GuestTemplate, Network, NetworkAttachment};
+use godwit_proto::cluster::{
+    AddressRange, FeatureLevel, GuestTemplate, Network, NetworkAttachment,
+};
 
 use super::{Refusal, State};
 
@@ -8,6 +10,10 @@ impl State {
     pub(super) fn is_nat(&self, nic: &NetworkAttachment) -> bool {
         self.network(nic.network)
             .is_some_and(|network| network.bridge == Network::NAT_BRIDGE)
+    }
+
+    pub(super) fn is_separate(&self, nic: &NetworkAttachment) -> bool {
+        self.network(nic.network).is_some_and(Network::is_separate)
     }
 
     /// Checks the NICs that a change adds.
@@ -18,9 +24,12 @@ impl State {
     ) -> Result<(), Refusal> {
         let mut added = new.clone();
         added.networks.retain(|nic| {
-            old.networks
-                .iter()
-                .all(|old| old.mac != nic.mac || self.is_nat(old) != self.is_nat(nic))
+            old.networks.iter().all(|old| {
+                old.mac != nic.mac
+                    || self.is_nat(old) != self.is_nat(nic)
+                    || old.network != nic.network
+                        && (self.is_separate(old) || self.is_separate(nic))
+            })
         });
         self.check_nat_addresses(&added)
     }
@@ -33,9 +42,26 @@ impl State {
         let is_nat = |nic: &NetworkAttachment| self.is_nat(nic);
         let nics = new.networks.iter();
         for nic in nics.filter(|nic| is_nat(nic)) {
-            // The last two bytes of the MAC address determine the IP address.
-            let collides =
-                |other: &NetworkAttachment| other.mac[4..] == nic.mac[4..] && is_nat(other);
+            // The tap filters tell the networks apart by the MAC address.
+            let [one, two, address @ ..] = nic.mac;
+            let own = self
+                .network(nic.network)
+                .filter(|network| network.is_separate());
+            let is_separate = [one, two] == Network::SEPARATE_MAC_PREFIX;
+            let is_inside = |network: &Network| {
+                AddressRange::of_subnet(network.subnet.as_deref()).contains(address.into())
+            };
+            if self.has_level_5()
+                && own.map_or(is_separate, |network| !is_separate || !is_inside(network))
+            {
+                let field = format!("the MAC address of NIC {}", nic.id);
+                return Err(Refusal::invalid(field, "belongs to another network"));
+            }
+            // On a shared network, the last two bytes of the MAC address determine the IP address.
+            let collides = |other: &NetworkAttachment| match own {
+                Some(_) => other.mac == nic.mac && is_nat(other),
+                None => other.mac[4..] == nic.mac[4..] && is_nat(other) && !self.is_separate(other),
+            };
             if self
                 .guests()
                 .any(|vm| vm.template.networks.iter().any(collides))
@@ -69,6 +95,7 @@ mod tests {
             bridge: Network::NAT_BRIDGE.into(),
             subnet: None,
             vlan: None,
+            nat: godwit_proto::cluster::NatOptions::default(),
         };
         workload.apply(Command::Resource(nat)).unwrap();
         let create = |workload: &mut Workload, number| {

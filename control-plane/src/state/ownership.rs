@@ -61,8 +61,7 @@ impl State {
         node: NodeId,
         purpose: Purpose,
     ) -> Result<(), Refusal> {
-        if self.feature_level < FeatureLevel::COMMITTED || guest.published_ports().next().is_none()
-        {
+        if self.feature_level < FeatureLevel::COMMITTED || guest.port_mappings().next().is_none() {
             return Ok(());
         }
         self.check_ports(guest, node, purpose)

@@ -6,7 +6,7 @@ use godwit_proto::cluster::{
     RuleKind, SecurityGroup, Strength, VmSnapshot, Volume, VolumeOrigin,
 };
 use godwit_proto::codes::CodedError;
-use godwit_proto::id::{GuestId, NetworkId, NodeId, PoolId, RuleId, VolumeId};
+use godwit_proto::id::{GuestId, NodeId, PoolId, RuleId, VolumeId};
 
 use super::table::{AnyTable, Table};
 use super::{Context, Refusal, State, check};
@@ -121,7 +121,22 @@ impl State {
                 bridge,
                 subnet,
                 vlan,
-            } => self.create_network(context, *id, name, bridge, subnet.as_deref(), *vlan),
+                nat,
+            } => {
+                let network = Network {
+                    id: *id,
+                    meta: new_meta(context, name),
+                    bridge: bridge.clone(),
+                    subnet: subnet.clone(),
+                    vlan: *vlan,
+                    nat: *nat,
+                };
+                self.create_network(context, network)
+            }
+            ResourceCommand::SetNetworkMtu(id, mtu) => self.set_network_mtu(context, *id, *mtu),
+            ResourceCommand::LimitAddresses(id, limit) => {
+                self.change_limits(context, *id, |project| project.address_limit = *limit)
+            }
             ResourceCommand::DeleteNetwork { id } => self.delete_network(context, *id),
             ResourceCommand::CreateRule {
                 id,
@@ -313,92 +328,6 @@ impl State {
         }
     }
 
-    /// A running VM would keep its old connection until it migrates, and then lose it.
-    fn change_network(
-        &mut self,
-        context: &Context<'_>,
-        id: NetworkId,
-        bridge: &str,
-        vlan: Option<u16>,
-    ) -> Result<ObjectRef, Refusal> {
-        let (mut network, object) = (self.networks.want(id)?.clone(), ObjectRef::Network(id));
-        if [bridge, &network.bridge].contains(&Network::NAT_BRIDGE) {
-            let problem = "cannot change from or to that of the NAT networks";
-            return Err(Refusal::invalid("bridge", problem));
-        }
-        check_network(bridge, None, vlan)?;
-        let running = self.guests().find(|guest| {
-            guest.ownership.hosts().next().is_some()
-                && guest.template.networks.iter().any(|nic| nic.network == id)
-        });
-        if let Some(guest) = running.filter(|_| (&*network.bridge, network.vlan) != (bridge, vlan))
-        {
-            let fix = "stop the VMs on the network first, or give them NICs on a new one";
-            return Err(Refusal::guest_state(
-                guest,
-                "is running on this network",
-                fix,
-            ));
-        }
-        (network.bridge, network.vlan) = (bridge.into(), vlan);
-        network.meta.revision = context.revision;
-        let message = format!("changed network {}", network.meta.name);
-        self.put_object(context, network);
-        Ok(self.updated(context, object, message))
-    }
-
-    fn create_network(
-        &mut self,
-        context: &Context<'_>,
-        id: NetworkId,
-        name: &str,
-        bridge: &str,
-        subnet: Option<&str>,
-        vlan: Option<u16>,
-    ) -> Result<ObjectRef, Refusal> {
-        check::name("network name", name)?;
-        check_network(bridge, subnet, vlan)?;
-        let differs =
-            |other: &&Network| other.bridge == bridge && other.subnet.as_deref() != subnet;
-        if let Some(other) = self.networks().find(differs) {
-            let problem = format!(
-                "must be that of network {}, which uses the same bridge",
-                other.meta.name
-            );
-            return Err(Refusal::invalid("subnet", problem));
-        }
-        let network = Network {
-            subnet: subnet.map(Into::into),
-            vlan,
-            id,
-            meta: new_meta(context, name),
-            bridge: bridge.into(),
-        };
-        self.create_object(context, network)
-    }
-
-    fn delete_network(
-        &mut self,
-        context: &Context<'_>,
-        id: NetworkId,
-    ) -> Result<ObjectRef, Refusal> {
-        self.networks.want(id)?;
-        let object = ObjectRef::Network(id);
-        let user = self.guests.iter().find(|guest| {
-            let mut networks = guest.template.networks.iter();
-            networks.any(|attachment| attachment.network == id)
-        });
-        if let Some(guest) = user {
-            return Err(self.in_use(object, format!("VM {}", guest.meta.name)));
-        }
-        self.strip_nodes(context, |node| {
-            let before = node.networks.len();
-            node.networks.retain(|network| *network != id);
-            node.networks.len() != before
-        });
-        self.delete_object::<Network>(context, id)
-    }
-
     /// Applies `strip` to all nodes, and stores those for which it returns true.
     pub(super) fn strip_nodes(&mut self, context: &Context<'_>, strip: impl Fn(&mut Node) -> bool) {
         let nodes: Vec<NodeId> = self.nodes.iter().map(|node| node.id).collect();
@@ -457,18 +386,4 @@ pub(super) fn new_meta(context: &Context<'_>, name: &str) -> Meta {
         created: context.now,
         ..Meta::default()
     }
-}
-
-fn check_network(bridge: &str, subnet: Option<&str>, vlan: Option<u16>) -> Result<(), Refusal> {
-    // IFNAMSIZ (linux/if.h) is 16, including the terminating zero.
-    check::filled("bridge", bridge)?;
-    check::longest("bridge", bridge, 15)?;
-    check::longest("subnet", subnet.unwrap_or_default(), 18)?;
-    if vlan.is_some_and(|vlan| !Network::VLANS.contains(&vlan)) {
-        return Err(Refusal::invalid("vlan", "must be from 1 to 4094"));
-    }
-    if vlan.is_some() && bridge == Network::NAT_BRIDGE {
-        return Err(Refusal::invalid("vlan", "is only for bridged networks"));
-    }
-    Ok(())
 }

@@ -85,8 +85,10 @@ pub(crate) fn update(
     config: &Value,
 ) -> Result<(), Failure> {
     match kind {
-        Kind::Image | Kind::Network => Ok(()),
-        Kind::Volume => cluster.apply(kind, config, Some(&cluster.existing(kind, state)?)),
+        Kind::Image => Ok(()),
+        Kind::Volume | Kind::Network => {
+            cluster.apply(kind, config, Some(&cluster.existing(kind, state)?))
+        }
         Kind::Vm => update_vm(cluster, state, config),
     }
 }

@@ -154,6 +154,8 @@ const NETWORK: &[Attribute] = &[
     Attribute("nat", Flag, Fixed),
     Attribute("subnet", Text, Fixed),
     Attribute("vlan", Number, Fixed),
+    Attribute("private", Flag, Fixed),
+    Attribute("mtu", Number, Changeable),
 ];
 
 impl Kind {

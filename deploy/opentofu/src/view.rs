@@ -80,6 +80,8 @@ fn attribute(kind: Kind, name: &str, written: &Value, object: &Value) -> Value {
             .filter_map(|nic| nic["address"].as_str())
             .collect(),
         "replicas" => object["replication"]["wanted"].as_u64().unwrap_or(1).into(),
+        "private" => (object[name] == true).into(),
+        "mtu" if object["subnet"].is_string() => object[name].as_u64().unwrap_or(1500).into(),
         "nat" => object["subnet"].is_string().into(),
         _ => object[name].clone(),
     }

@@ -67,6 +67,11 @@ pub trait Cluster: Images + super::Backups + super::Notifications {
         false
     }
 
+    /// The MAC address of a machine, other than a VM of this cluster, that answers for `address` on this node's LAN.
+    fn address_user(&self, _address: std::net::Ipv4Addr) -> BoxFuture<'_, Option<[u8; 6]>> {
+        Box::pin(std::future::ready(None))
+    }
+
     /// [`ClusterStatus::quorum`] alone, which every request of an identity needs.
     fn has_quorum(&self) -> bool {
         self.status().quorum
@@ -224,7 +229,7 @@ pub trait Cluster: Images + super::Backups + super::Notifications {
 pub struct StoredHistory {
     /// The points of each series that has any, oldest first.
     pub series: std::collections::BTreeMap<SeriesId, Vec<HistoryPoint>>,
-    /// Whether so many nodes did not respond that points may be missing.
+    /// Whether points may be missing, because their copies are damaged or on nodes that did not respond.
     pub is_incomplete: bool,
 }
 

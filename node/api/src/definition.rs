@@ -24,6 +24,9 @@ use godwit_proto::settings::GuestConfig;
 use super::{placing, view};
 use crate::access::Scoped;
 
+/// The settings by which the LAN reaches a VM.
+pub(super) const LAN_SETTINGS: [&str; 2] = ["address", "ports"];
+
 /// The name of a disk's file in a backup.
 #[must_use]
 pub fn disk_file_name(disk: &str) -> String {
@@ -316,9 +319,15 @@ fn disk_definition(state: &State, disk: &VolumeAttachment) -> DiskDefinition {
     found
 }
 
-/// Removes what only one VM can have: its MAC addresses, and with them its IP addresses, its UUID and its published ports.
+/// Removes what only one VM can have: its MAC addresses, and with them its IP addresses, its UUID, its LAN address
+/// and its published ports.
 pub(super) fn remove_identity(request: &mut CreateGuest) {
     request.hardware.uuid = None;
+    request
+        .settings
+        .0
+        .0
+        .retain(|name, _| !LAN_SETTINGS.contains(&name.as_str()));
     request.networks.iter_mut().for_each(|nic| nic.mac = None);
     request
         .labels

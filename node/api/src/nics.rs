@@ -40,8 +40,12 @@ fn build(
 ) -> Result<NetworkAttachment, CodedError> {
     let network = state.resolve::<Network>(&card.network)?;
     let is_nat = is_nat(state, network.id);
-    let range = Range::of([network]);
-    let taken = || numbers(state, others);
+    let range = Range::of_network(network);
+    let taken = || numbers(state, network, others);
+    let mac_of = |number| match network.is_separate() {
+        true => range.separate_mac(number),
+        false => godwit_network::mac(number),
+    };
     let fixed = match &card.address {
         None => None,
         Some(address) if is_nat => Some(fixed_number(range, address, &taken())?),
@@ -59,14 +63,25 @@ fn build(
             let text = "on a NAT network, the MAC address and the IP address determine each other";
             return Err(invalid(text.into()).with_fix("specify only one of them"));
         }
-        (None, Some(number)) => godwit_network::mac(number),
+        (None, Some(number)) => mac_of(number),
         (Some(text), None) => {
             let mac = parse_mac(text).ok_or_else(|| {
                 invalid(format!(
                     "{field} must be a MAC address such as 52:54:00:12:34:56"
                 ))
             })?;
-            let number = number_of(mac);
+            let number = number_of(network, mac);
+            let is_foreign = match network.is_separate() {
+                true => mac != mac_of(number),
+                false => is_nat && mac.starts_with(&Network::SEPARATE_MAC_PREFIX),
+            };
+            if is_foreign {
+                let text = format!(
+                    "{field}: a MAC address is 06:67 followed by the IP address on a separate network, and nowhere else"
+                );
+                return Err(invalid(text)
+                    .with_fix("omit the MAC address, or choose the IP address instead"));
+            }
             if is_nat && (!range.guests().contains(&number) || taken().contains(&number)) {
                 let text = format!(
                     "{field}: on a NAT network the last two bytes determine the VM's IP address, \
@@ -76,7 +91,7 @@ fn build(
             }
             mac
         }
-        (None, None) if is_nat => free_card(range, &taken())?,
+        (None, None) if is_nat => mac_of(free_number(range, &taken())?),
         (None, None) => drawn_mac()?,
     };
     let can_filter = state.feature_level() >= FeatureLevel::COMMITTED;
@@ -148,27 +163,36 @@ fn invalid(message: String) -> CodedError {
 }
 
 /// The number of a card on a NAT network. The guest's IP address has the same.
-const fn number_of(mac: [u8; 6]) -> u16 {
-    u16::from_be_bytes([mac[4], mac[5]])
+fn number_of(network: &Network, mac: [u8; 6]) -> u16 {
+    let number = u16::from_be_bytes([mac[4], mac[5]]);
+    match network.is_separate() {
+        true => number & !Range::of_network(network).mask().to_bits() as u16,
+        false => number,
+    }
 }
 
-/// The numbers of the NICs on all NAT networks, which share one subnet, with those in `more`.
-fn numbers(state: &Scoped<'_>, more: &[NetworkAttachment]) -> BTreeSet<u16> {
+/// The numbers of the NICs in the subnet of a NAT `network`, with those in `more`.
+fn numbers(state: &Scoped<'_>, network: &Network, more: &[NetworkAttachment]) -> BTreeSet<u16> {
+    let has_subnet = |other: &Network| {
+        other.nat_scope() == network.nat_scope() && other.subnet == network.subnet
+    };
     let cards = state.guests().flat_map(|guest| &guest.template.networks);
-    let cards = cards.chain(more).filter(|card| is_nat(state, card.network));
-    cards.map(|card| number_of(card.mac)).collect()
+    let cards = cards
+        .chain(more)
+        .filter(|card| state.network(card.network).is_some_and(has_subnet));
+    cards.map(|card| number_of(network, card.mac)).collect()
 }
 
-/// The address of a card for a NAT network where these numbers are taken. The search begins anywhere, so that two nodes
+/// The number of a new NIC on a NAT network where these numbers are taken. The search begins anywhere, so that two nodes
 /// that create guests at the same time do not choose the same.
-fn free_card(range: Range, taken: &BTreeSet<u16>) -> Result<[u8; 6], CodedError> {
+fn free_number(range: Range, taken: &BTreeSet<u16>) -> Result<u16, CodedError> {
     let numbers = range.guests();
     let start = u16::from_le_bytes(random::bytes()?) % numbers.end();
     let from_start = numbers.clone().filter(|number| *number >= start);
     let free = from_start
         .chain(numbers)
         .find(|number| !taken.contains(number));
-    free.map(godwit_network::mac).ok_or_else(|| {
+    free.ok_or_else(|| {
         let text = "the network has no free addresses";
         CodedError::new(ErrorCode::LimitReached, text)
             .with_fix("delete unused VMs, or use another network")
@@ -198,12 +222,9 @@ mod tests {
     #[test]
     fn cards_on_a_nat_network_have_numbers_of_their_own() {
         let mut taken: BTreeSet<u16> = Range::DEFAULT.guests().collect();
-        assert!(free_card(Range::DEFAULT, &taken).is_err());
+        assert!(free_number(Range::DEFAULT, &taken).is_err());
         taken.remove(&0x1234);
-        assert_eq!(
-            number_of(free_card(Range::DEFAULT, &taken).unwrap()),
-            0x1234
-        );
+        assert_eq!(free_number(Range::DEFAULT, &taken).unwrap(), 0x1234);
     }
 
     #[test]

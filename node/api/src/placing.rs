@@ -8,8 +8,8 @@ use godwit_control_plane::scheduler::{Demand, Inventory, Purpose, Scheduler, Spa
 use godwit_control_plane::state::State;
 use godwit_proto::api::{Boot, CreateGuest, Disk, Failover, NewDisk, labels};
 use godwit_proto::cluster::{
-    AccessRole, FeatureLevel, Guest, GuestDetails, GuestOptions, GuestTemplate, GuestTuning,
-    NewGuest, Owner, Volume, VolumeAttachment,
+    AccessRole, AddressRange, FeatureLevel, Guest, GuestDetails, GuestOptions, GuestTemplate,
+    GuestTuning, NewGuest, Owner, Volume, VolumeAttachment,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::device::{Queues, Slots};
@@ -256,6 +256,31 @@ pub(super) fn new_guest_with(
         (new.template, new.tuning, new.details) = (config.template, config.tuning, config.details);
     }
     Ok(new)
+}
+
+/// Rejects a new LAN address that another machine uses. The VM's node keeps checking that.
+pub(super) async fn address_is_free(
+    api: &Api,
+    address: Option<std::net::Ipv4Addr>,
+) -> Result<(), CodedError> {
+    // No probe is sent for an address that the cluster would reject, so a member cannot scan the LAN.
+    let may_assign = |address: &_| {
+        api.look(|state| {
+            let range: AddressRange = state.settings().address_range.parse().unwrap_or_default();
+            range.contains(*address) || range.is_empty() && !state.access.is_member()
+        })
+    };
+    if let Some(address) = address.filter(may_assign)
+        && let Some(mac) = api.cluster.address_user(address).await
+    {
+        let text = format!(
+            "address {address} is in use by the machine {} on the LAN",
+            crate::view::mac(mac)
+        );
+        return Err(CodedError::new(ErrorCode::RequestInvalid, text)
+            .with_fix("choose another address, or take it from that machine"));
+    }
+    Ok(())
 }
 
 /// Checks what the guest boots: its files with [`path`], and whether the parts fit each other.

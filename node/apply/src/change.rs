@@ -3,8 +3,8 @@
 use std::fmt;
 
 use godwit_proto::api::{
-    ConfigurePool, CreateGuest, CreateNetwork, CreateProject, CreateRule, CreateSecurityGroup,
-    CreateVolume, Named, NewDisk, NewNetworkCard, NewPool, SetNic, SetSecurityGroup,
+    ConfigurePool, CreateGuest, CreateProject, CreateRule, CreateSecurityGroup, CreateVolume,
+    Named, NewDisk, NewNetwork, NewNetworkCard, NewPool, SetNic, SetSecurityGroup,
 };
 use godwit_proto::cluster::Quota;
 use godwit_proto::codes::CodedError;
@@ -40,7 +40,9 @@ pub(crate) struct Difference {
 pub(crate) enum Step {
     CreateProject(CreateProject),
     SetQuota(Quota),
-    CreateNetwork(CreateNetwork),
+    LimitAddresses(Option<u32>),
+    CreateNetwork(NewNetwork),
+    SetMtu(u16),
     CreateSecurityGroup(CreateSecurityGroup),
     SetSecurityGroup(SetSecurityGroup),
     /// Gives a security group the rules that had to wait for the new labels.

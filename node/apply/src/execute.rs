@@ -81,6 +81,15 @@ impl<'a> Executor<'a> {
             }
             Step::CreateProject(request) => self.send(client.create(request)),
             Step::SetQuota(quota) => self.send(client.set_quota(target, quota)),
+            Step::LimitAddresses(limit) => self.send(client.set_address_limit(target, *limit)),
+            Step::SetMtu(mtu) => {
+                let request = godwit_proto::api::ChangeNetwork {
+                    bridge: None,
+                    vlan: None,
+                    mtu: Some(*mtu),
+                };
+                self.send(client.change_network(target, &request))
+            }
             Step::CreateNetwork(request) => {
                 self.send(client.create(request))?;
                 await_nodes::<Network>(client, target, |network| network.nodes.len());

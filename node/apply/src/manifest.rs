@@ -76,6 +76,16 @@ pub(crate) struct ProjectSpec {
     /// `None` removes a limit.
     #[serde(default)]
     pub(crate) quota: BTreeMap<String, Option<u64>>,
+    /// `null` removes the limit.
+    #[serde(default, deserialize_with = "present")]
+    pub(crate) address_limit: Option<AddressLimit>,
+}
+
+#[derive(Clone, Copy, Deserialize)]
+pub(crate) struct AddressLimit(pub(crate) Option<u32>);
+
+fn present<'de, D: serde::Deserializer<'de>>(value: D) -> Result<Option<AddressLimit>, D::Error> {
+    AddressLimit::deserialize(value).map(Some)
 }
 
 #[derive(Deserialize)]
@@ -84,6 +94,8 @@ pub(crate) struct NetworkSpec {
     pub(crate) nat: Option<bool>,
     pub(crate) subnet: Option<String>,
     pub(crate) vlan: Option<u16>,
+    pub(crate) private: Option<bool>,
+    pub(crate) mtu: Option<u16>,
 }
 
 #[derive(Deserialize)]

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, HashMap};
 
 use godwit_network::{BRIDGE, Range};
 use godwit_proto::api::{
-    CreateNetwork, CreateProject, CreateRule, CreateSecurityGroup, SetSecurityGroup,
+    CreateProject, CreateRule, CreateSecurityGroup, NewNetwork, SetSecurityGroup,
 };
-use godwit_proto::cluster::{Quota, project_name};
+use godwit_proto::cluster::{NatOptions, Quota, project_name};
 use godwit_proto::codes::CodedError;
 
 use crate::change::{Change, Step};
@@ -152,12 +152,17 @@ fn project<'a>(
             *limit = wanted;
         }
     }
+    let known = existing.and_then(|project| project.address_limit);
+    let limit = spec
+        .address_limit
+        .map(|limit| limit.0)
+        .filter(|limit| *limit != known);
     let Some(existing) = existing else {
         let name = object.name.clone();
-        return Ok(Change::creation(
-            object,
-            Step::CreateProject(CreateProject { name, quota }),
-        ));
+        let mut change =
+            Change::creation(object, Step::CreateProject(CreateProject { name, quota }));
+        change.steps.extend(limit.map(Step::LimitAddresses));
+        return Ok(change);
     };
     let mut change = Change::update(object, &existing.id);
     for (name, now, wanted) in changed {
@@ -165,6 +170,10 @@ fn project<'a>(
     }
     if quota != existing.quota {
         change.steps.push(Step::SetQuota(quota));
+    }
+    if let Some(limit) = limit {
+        change.note("address_limit", &known, &limit);
+        change.steps.push(Step::LimitAddresses(limit));
     }
     Ok(change)
 }
@@ -175,15 +184,22 @@ fn network<'a>(
     spec: &NetworkSpec,
 ) -> Result<Change<'a>, CodedError> {
     if let Some(existing) = current.networks.existing(object)? {
-        let change = Change::update(object, &existing.id);
+        let mut change = Change::update(object, &existing.id);
         change.keep("nat", &spec.nat, &(existing.bridge == BRIDGE))?;
         change.keep("bridge", &spec.bridge, &existing.bridge)?;
         change.keep("subnet", &spec.subnet, &existing.subnet)?;
         change.keep("vlan", &spec.vlan, &existing.vlan)?;
+        change.keep("private", &spec.private, &existing.private)?;
+        let now = existing.mtu.unwrap_or(NatOptions::DEFAULT_MTU);
+        if let Some(mtu) = spec.mtu.filter(|mtu| *mtu != now) {
+            change.note("mtu", &now, &mtu);
+            change.steps.push(Step::SetMtu(mtu));
+        }
         return Ok(change);
     }
     let bridge = match (spec.bridge.as_deref(), spec.nat) {
         (None, Some(true)) => BRIDGE,
+        (None, None) if spec.private == Some(true) => BRIDGE,
         (Some(bridge), nat) if nat.is_none_or(|nat| nat == (bridge == BRIDGE)) => bridge,
         _ => {
             let text = "a network is either a bridge or a NAT network";
@@ -202,11 +218,13 @@ fn network<'a>(
     if spec.vlan.is_some() && bridge == BRIDGE {
         return Err(object.error("vlan", "only a bridged network has a VLAN", "remove it"));
     }
-    let request = CreateNetwork {
+    let request = NewNetwork {
         name: object.name.clone(),
         bridge: bridge.into(),
         subnet: spec.subnet.clone(),
         vlan: spec.vlan,
+        private: spec.private == Some(true),
+        mtu: spec.mtu,
     };
     Ok(Change::creation(object, Step::CreateNetwork(request)))
 }

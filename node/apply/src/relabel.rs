@@ -239,10 +239,17 @@ pub(crate) fn selects(selector: &LabelMap, labels: &LabelMap) -> bool {
         .all(|(key, value)| labels.get(key) == Some(value))
 }
 
-/// The rules that are safe. A high UDP port is open unless a rule names it, so such a rule stays, with a source that no VM has.
+/// The rules that are safe. Outbound traffic is open without a rule, as is a high UDP port of a VM that has just migrated, so such
+/// a rule stays, with a peer that no VM has.
 fn only(rules: &[String], is_safe: impl Fn(&String) -> bool) -> Vec<String> {
-    let closed = |rule: &str| match rule.parse::<InboundRule>().ok()?.traffic {
-        Traffic::Udp(first, last) => {
+    let closed = |rule: &str| match rule.parse::<InboundRule>().ok()? {
+        InboundRule {
+            is_outbound: true, ..
+        } => Some("any,to=none".into()),
+        InboundRule {
+            traffic: Traffic::Udp(first, last),
+            ..
+        } => {
             service_ports(first, last).map(|_| format!("udp:{first}-{last},from=withheld-by=apply"))
         }
         _ => None,
@@ -275,4 +282,13 @@ fn original_of<'a>(current: &'a Current, copy: &SecurityGroup) -> Option<&'a Sec
     found.filter(|group| {
         group.id == id && project_name::project(&group.name) == project_name::project(&copy.name)
     })
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_withheld_outbound_rule_does_not_open_everything() {
+        let rules = ["tcp:22", "tcp:5432,to=role=db"].map(String::from);
+        assert_eq!(super::only(&rules, |_| false), ["any,to=none"]);
+    }
 }

@@ -71,9 +71,13 @@ const METADATA: [&str; 5] = ["kind", "id", "revision", "created", "stale"];
 
 pub(crate) const PROJECT: Record = Record {
     required: &["name"],
-    fields: &[("name", Text), ("quota", Nested(&QUOTA))],
+    fields: &[
+        ("name", Text),
+        ("quota", Nested(&QUOTA)),
+        ("address_limit", Removable(&Number(0, u32::MAX as u64))),
+    ],
     settings: None,
-    ignored: &["used"],
+    ignored: &["used", "addresses_used"],
 };
 
 const QUOTA: Record = record(
@@ -94,9 +98,11 @@ pub(crate) const NETWORK: Record = Record {
         ("nat", Flag),
         ("subnet", Text),
         ("vlan", Number(1, 4094)),
+        ("private", Flag),
+        ("mtu", Number(1280, 9216)),
     ],
     settings: None,
-    ignored: &["nodes"],
+    ignored: &["nodes", "separate"],
 };
 
 pub(crate) const SECURITY_GROUP: Record = record(
@@ -198,6 +204,7 @@ pub(crate) const VM: Record = Record {
         "failure",
         "stall",
         "failed_on",
+        "network_warnings",
         "observed",
         "unconfirmed_since",
         "epoch",

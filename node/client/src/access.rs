@@ -35,6 +35,15 @@ impl Client {
         self.put::<Project, _>(project, "quota", quota)
     }
 
+    /// Replaces a project's quota for LAN addresses. `None` is no limit.
+    pub fn set_address_limit(&self, project: &str, limit: Option<u32>) -> Call<Written<Project>> {
+        self.put::<Project, _>(
+            project,
+            "address-limit",
+            &godwit_proto::api::SetAddressLimit { limit },
+        )
+    }
+
     /// Lists records of the audit log, from all nodes that respond.
     pub fn audit(&self, query: &AuditQuery) -> Call<AuditPage> {
         let outcome = query.outcome.map(|outcome| match outcome {

@@ -30,6 +30,7 @@ pub(crate) fn placed(at: NodeId, next: Option<NodeId>) -> Placed {
         is_next_standby: false,
         homes: Vec::new(),
         left: None,
+        access: godwit_network::mesh::Access::default(),
     }
 }
 

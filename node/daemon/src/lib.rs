@@ -323,7 +323,12 @@ async fn serve(
         replica.clone(),
         guests.clone(),
     ));
-    tasks.spawn(health::run(node.clone(), peers.clone(), guests.clone()));
+    tasks.spawn(health::run(
+        node.clone(),
+        peers.clone(),
+        guests.clone(),
+        nat_activation.clone(),
+    ));
     tasks.spawn(growth::run(me, node.log.clone(), storage.clone()));
     tasks.spawn(retention::run(me, node.log.clone(), storage.clone()));
     tasks.spawn(volume_gc::run(me, node.log.clone(), storage));
@@ -343,7 +348,13 @@ async fn serve(
         replica.clone(),
         node.mesh.clone(),
         nat_activation.clone(),
-        resolver,
+        peers.clone(),
+        guests.clone(),
+    ));
+    tasks.spawn(network::lan_watch::run(
+        cluster,
+        node.mesh.clone(),
+        nat_activation.clone(),
     ));
     tasks.spawn(node.mesh.clone().run());
     tasks.spawn(mesh::run(

@@ -34,6 +34,11 @@ pub(crate) fn check(own: &str, nodes: &[Node]) -> Vec<Finding> {
                 ErrorCode::Tap,
                 "give the bridge and its uplink the same MTU",
             ),
+            ConditionKind::NatImpaired => (ErrorCode::Tap, "remove that cause; the node checks again within 30 s"),
+            ConditionKind::VmNetwork => (
+                ErrorCode::Tap,
+                "remove that cause, choose another port or address with `godwit vm set`, or migrate the VM",
+            ),
             ConditionKind::PacketLoss => (
                 ErrorCode::LinkLost,
                 "check the NICs, cables and switch ports of both nodes",

@@ -1,4 +1,4 @@
-//! Learns the IP addresses of a bridged NIC from its ARP and neighbor discovery messages (GA-08).
+//! Learns the IP addresses of a NIC from its ARP and neighbor discovery messages (GA-08).
 //!
 //! Other packets do not count, because a router forwards those of other hosts.
 
@@ -75,6 +75,23 @@ impl AddressWatch {
         true
     }
 
+    /// The address of the VM at `guest` that is most likely to last: the one derived from the MAC address, or else the lowest.
+    #[must_use]
+    pub fn stable_address(
+        seen: impl IntoIterator<Item = IpAddr>,
+        guest: Ipv4Addr,
+        mac: [u8; 6],
+    ) -> Option<Ipv6Addr> {
+        let derived = crate::addresses::derived6(guest, mac);
+        let own = seen.into_iter().filter_map(|address| match address {
+            IpAddr::V6(address) if address.segments()[..4] == derived.segments()[..4] => {
+                Some(address)
+            }
+            _ => None,
+        });
+        own.min_by_key(|address| (*address != derived, *address))
+    }
+
     /// The addresses, IPv4 first.
     #[must_use]
     pub fn addresses(&self) -> Vec<IpAddr> {
@@ -107,6 +124,8 @@ fn claimed(frame: &[u8], mac: [u8; 6]) -> Option<IpAddr> {
         }
         // RFC 4861, sections 4.3 and 4.4.
         (_, [0x86, 0xdd]) if *frame.get(54)? == ADVERTISEMENT => v6(62)?.into(),
+        // Duplicate address detection has no source yet (RFC 4862, section 5.4).
+        (_, [0x86, 0xdd]) if v6(22)?.is_unspecified() => v6(62)?.into(),
         (_, [0x86, 0xdd]) => v6(22)?.into(),
         _ => return None,
     };

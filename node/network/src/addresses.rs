@@ -10,7 +10,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::RangeInclusive;
 use std::str::FromStr;
 
-use godwit_proto::cluster::Network;
+use godwit_proto::cluster::{NatScope, Network};
 use godwit_proto::id::NodeId;
 
 use crate::nat::host_mac;
@@ -22,12 +22,14 @@ const GATEWAY: u32 = 1;
 /// Nodes have one in this many numbers.
 const OF_NODES: u16 = 16;
 /// What the IPv6 addresses of networks begin with.
-const ULA: [u16; 2] = [0xfd67, 0x6f64];
+pub(crate) const ULA: [u16; 2] = [0xfd67, 0x6f64];
 /// The longest prefix, which leaves addresses for five guests, and the shortest.
 const PREFIXES: RangeInclusive<u8> = 8..=29;
 
 /// The IPv4 addresses of a network, such as `10.86.0.0/16`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize,
+)]
 pub struct Range {
     network: Ipv4Addr,
     prefix: u8,
@@ -65,13 +67,29 @@ impl Range {
         },
     ];
 
-    /// The range of the NAT networks among `networks`, which all have the same.
+    /// The range of the shared NAT networks among `networks`, which all have the same.
     #[must_use]
     pub fn of<'a>(networks: impl IntoIterator<Item = &'a Network>) -> Self {
         let nat = networks
             .into_iter()
-            .find(|network| network.bridge == crate::BRIDGE);
+            .find(|network| network.nat_scope() == Some(NatScope::Shared));
         Self::from_stored(nat.and_then(|network| network.subnet.as_deref()))
+    }
+
+    /// The range of a NAT network.
+    #[must_use]
+    pub fn of_network(network: &Network) -> Self {
+        Self::from_stored(network.subnet.as_deref())
+    }
+
+    /// The MAC address of the VM with this number, if this is the range of a separate network.
+    #[must_use]
+    pub fn separate_mac(self, number: u16) -> [u8; 6] {
+        let ([one, two], [a, b, c, d]) = (
+            Network::SEPARATE_MAC_PREFIX,
+            self.host(number.into()).octets(),
+        );
+        [one, two, a, b, c, d]
     }
 
     /// The range for a value of [`Network::subnet`].
@@ -132,6 +150,14 @@ impl Range {
         let is_common = address.segments()[..4] == self.gateway6().segments()[..4];
         let may = address.is_unspecified() || address.is_unicast_link_local() || is_common;
         may && self.owner(address.into()).is_none()
+    }
+
+    /// Whether an address of either family is in the range.
+    pub(crate) fn has(self, address: IpAddr) -> bool {
+        let (block, prefix) = self.block6();
+        [(self.network.into(), self.prefix), (block.into(), prefix)]
+            .into_iter()
+            .any(|block| overlap((address, 128), block))
     }
 
     /// Whether an address is none of this network, and means something beyond it.
@@ -242,6 +268,10 @@ impl FromStr for Range {
 /// The address of the guest whose card has the address `mac`; `None` if the card's number is no guest's in this range.
 #[must_use]
 pub fn address(range: Range, mac: [u8; 6]) -> Option<Ipv4Addr> {
+    let [one, two, whole @ ..] = mac;
+    if [one, two] == Network::SEPARATE_MAC_PREFIX && range.contains(whole.into()) {
+        return Some(whole.into());
+    }
     let number = u16::from_be_bytes([mac[4], mac[5]]);
     let is_guest = (*range.guests().start()..=range.last()).contains(&number);
     is_guest.then(|| range.host(u32::from(number)))
@@ -258,8 +288,8 @@ pub fn nodes(
     taken: &BTreeSet<u16>,
 ) -> BTreeMap<NodeId, Ipv4Addr> {
     let numbers = range.nodes();
-    let mut is_taken = vec![false; 1 << 16];
-    for number in taken {
+    let mut is_taken = vec![false; usize::from(range.last()) + 1];
+    for number in taken.range(..=range.last()) {
         is_taken[usize::from(*number)] = true;
     }
     let mut addresses = BTreeMap::new();
@@ -284,6 +314,14 @@ pub fn prefix6(address: Ipv4Addr) -> Ipv6Addr {
     let [a, b, c, d] = address.octets().map(u16::from);
     let [first, second] = ULA;
     Ipv6Addr::new(first, second, a << 8 | b, c << 8 | d, 0, 0, 0, 0)
+}
+
+/// The address that a guest has if it derives one from its MAC address, as Linux does by default.
+#[must_use]
+pub fn derived6(address: Ipv4Addr, mac: [u8; 6]) -> Ipv6Addr {
+    Ipv6Addr::from_bits(
+        prefix6(address).to_bits() | link_local(mac).to_bits() & u128::from(u64::MAX),
+    )
 }
 
 /// The first address with the prefix of [`prefix6`]. Hosts have it.

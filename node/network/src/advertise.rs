@@ -6,6 +6,7 @@ use std::net::Ipv6Addr;
 use etherparse::Icmpv6Type;
 use etherparse::icmpv6::{PrefixInformation, RouterAdvertisementHeader};
 
+use crate::Segment;
 use crate::addresses::{Range, link_local, prefix6};
 use crate::dns::encoded_domain;
 use crate::mesh::{HOME, Placed, ndp};
@@ -31,26 +32,29 @@ pub struct Router {
 
 impl Router {
     /// The frame for one guest. A bridge would take one from the gateway's card for a loop.
-    pub(crate) fn advertisement(&self, guest: &Placed) -> Vec<u8> {
+    pub(crate) fn advertisement(&self, guest: &Placed, separate: Option<Segment>) -> Vec<u8> {
         let router = link_local(host_mac(self.range.gateway()));
         let macs = (guest.mac, host_mac(HOME));
-        let is_of_use = self.has_way_out || self.forwards && !guest.homes.is_empty();
+        let is_of_use = (self.has_way_out
+            || self.forwards && (!guest.homes.is_empty() || guest.access.has_ipv6_ports))
+            && separate.is_none_or(|one| !one.is_private);
+        let (range, mtu) = separate.map_or((self.range, self.mtu), |one| (one.range, one.mtu));
         let kind = Icmpv6Type::RouterAdvertisement(RouterAdvertisementHeader {
             cur_hop_limit: 64,
             managed_address_config: false,
             other_config: false,
             router_lifetime: if is_of_use { ROUTER_SECONDS } else { 0 },
         });
-        ndp(macs, router, ALL_NODES, kind, &self.body(guest))
+        ndp(macs, router, ALL_NODES, kind, &self.body(guest, range, mtu))
     }
 
-    fn body(&self, guest: &Placed) -> Vec<u8> {
+    fn body(&self, guest: &Placed, range: Range, mtu: u16) -> Vec<u8> {
         // The reachable time and the retransmission timer are unspecified.
         let mut bytes = vec![0; 8];
         option(&mut bytes, 1, &[&host_mac(self.range.gateway())]);
-        let mtu = u32::from(self.mtu).to_be_bytes();
+        let mtu = u32::from(mtu).to_be_bytes();
         option(&mut bytes, 5, &[&[0; 2], &mtu]);
-        let (block, length) = self.range.block6();
+        let (block, length) = range.block6();
         let seconds = PREFIX_SECONDS.to_be_bytes();
         for (prefix, prefix_length, is_own) in
             [(block, length, false), (prefix6(guest.address), 64, true)]
@@ -66,7 +70,7 @@ impl Router {
             bytes.extend(information.to_bytes());
         }
         // The DNS server and the domain of names (RFC 8106).
-        let server = self.range.gateway6().octets();
+        let server = range.gateway6().octets();
         option(&mut bytes, 25, &[&[0; 2], &seconds, &server]);
         option(&mut bytes, 31, &[&[0; 2], &seconds, &encoded_domain()]);
         bytes
@@ -107,7 +111,7 @@ mod tests {
                 forwards,
                 has_way_out,
             };
-            let frame = router.advertisement(&guest);
+            let frame = router.advertisement(&guest, None);
             // After the virtio-net, Ethernet and IPv6 headers.
             let bytes = &frame[10 + 14 + 40..];
             assert_eq!(bytes[6..8] != [0, 0], is_router);

@@ -10,8 +10,6 @@ use crate::command::IP;
 use crate::error::NetworkError;
 use crate::return_route;
 
-/// The MTU of a network on a host without a way out: Ethernet's.
-const ETHERNET_MTU: u32 = 1500;
 /// Routes with a shorter prefix are ways out, as the two halves of all addresses that some VPNs route.
 const SHORTEST_PREFIX: u8 = 2;
 
@@ -53,6 +51,11 @@ pub(crate) struct Link {
     pub(crate) altnames: Vec<String>,
     #[serde(default, rename = "address")]
     pub(crate) mac: String,
+    #[serde(default, rename = "ifindex")]
+    pub(crate) index: u32,
+    /// The interface below a macvlan or a VLAN.
+    #[serde(rename = "link")]
+    pub(crate) parent: Option<String>,
     pub(crate) mtu: u32,
     /// The bridge that the interface is a port of.
     pub(crate) master: Option<String>,
@@ -83,6 +86,8 @@ struct Route {
     dst: String,
     dev: Option<String>,
     gateway: Option<String>,
+    /// `None` for the main one.
+    table: Option<String>,
     #[serde(rename = "type")]
     kind: Option<String>,
     #[serde(default)]
@@ -172,16 +177,41 @@ impl Host {
         names
     }
 
-    /// The largest packet that every uplink carries.
-    pub(crate) fn mtu(&self) -> u32 {
-        let uplinks = self.uplinks(Family::V4);
-        let links = self.links.iter().filter(|l| uplinks.contains(&l.name));
-        links.map(|link| link.mtu).min().unwrap_or(ETHERNET_MTU)
+    /// Whether a routing table other than the main one, as VPNs have, covers addresses of `range`.
+    pub(crate) fn diverts(&self, range: crate::Range) -> bool {
+        let mut routes = self
+            .routes
+            .iter()
+            .filter(|(_, route)| route.table.as_deref().is_some_and(|table| table != "local"));
+        routes.any(|(family, route)| {
+            route
+                .block(*family)
+                .is_some_and(|block| overlap(block, (range.gateway().into(), range.prefix())))
+        })
+    }
+
+    /// The addresses of the host that other machines can reach, without those of the interface `own`.
+    pub(crate) fn global_addresses(&self, own: &str) -> impl Iterator<Item = (&Link, IpAddr, u8)> {
+        self.links
+            .iter()
+            .filter(move |link| link.name != own)
+            .flat_map(|link| {
+                let global = link
+                    .addresses
+                    .iter()
+                    .filter(|one| one.scope.as_deref() == Some("global"));
+                global.filter_map(move |one| Some((link, one.local?, one.prefix)))
+            })
     }
 
     /// What the host, without the interface `own`, has or reaches of a block of addresses: the addresses and the
-    /// interface.
-    pub(crate) fn uses(&self, block: (IpAddr, u8), own: &str) -> Option<(String, String)> {
+    /// interface. A route counts only if its prefix has at least the length `shortest`.
+    pub(crate) fn uses(
+        &self,
+        block: (IpAddr, u8),
+        own: &str,
+        shortest: u8,
+    ) -> Option<(String, String)> {
         let others = self.links.iter().filter(|link| link.name != own);
         let mut addresses = others.flat_map(|link| link.addresses.iter().map(move |a| (link, a)));
         let address = addresses.find_map(|(link, address)| {
@@ -194,8 +224,9 @@ impl Host {
             routes.find_map(|(family, route)| {
                 let taken = route.block(*family)?;
                 let interface = route.interface();
-                let is_taken =
-                    taken.1 >= SHORTEST_PREFIX && interface != own && overlap(taken, block);
+                let is_taken = taken.1 >= SHORTEST_PREFIX.max(shortest)
+                    && interface != own
+                    && overlap(taken, block);
                 is_taken.then(|| (route.dst.clone(), interface.to_owned()))
             })
         })
@@ -266,10 +297,12 @@ mod tests {
             ("10.8.0.0", Some("blackhole")),
             ("10.7.0.0", Some("wg0")),
         ] {
-            let found = host().uses((block.parse().unwrap(), 16), "godwit0");
+            let found = host().uses((block.parse().unwrap(), 16), "godwit0", 0);
             let interface = found.map(|(_, interface)| interface);
             assert_eq!(interface.as_deref(), expected, "{block}");
         }
+        // The bridge's route wins over a wider one.
+        assert_eq!(host().uses(([10, 9, 1, 0].into(), 24), "godwit0", 24), None);
     }
 
     #[test]
@@ -280,8 +313,6 @@ mod tests {
         let outside = host.outside(Family::V4, "godwit0");
         assert_eq!(outside, ["eth0", "eth1", "tun0"].map(String::from).into());
         assert!(host.outside(Family::V6, "godwit0").is_empty());
-        assert_eq!(host.mtu(), 1450);
-        assert_eq!(Host::default().mtu(), 1500);
         let bridges: Vec<_> = host.links.iter().filter(|link| link.is_bridge()).collect();
         assert_eq!(bridges.len(), 1);
     }

@@ -9,8 +9,12 @@
 mod address_watch;
 mod addresses;
 mod advertise;
+mod assembler;
+mod bridge;
 mod bridge_lock;
 mod command;
+mod connections;
+mod conntrack;
 mod dhcp;
 mod dns;
 mod error;
@@ -19,10 +23,12 @@ pub mod forwarder;
 mod guard_record;
 mod host;
 mod host_firewall;
+pub mod lan;
 pub mod mesh;
 #[cfg(test)]
 mod mutation;
 mod nat;
+mod ports;
 mod return_route;
 mod ruleset;
 mod serve;
@@ -34,14 +40,19 @@ mod uplinks;
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
+use std::pin::Pin;
+
+use godwit_proto::cluster::NatOptions;
 
 pub use address_watch::AddressWatch;
-pub use addresses::{Range, RangeError, address, mac, nodes, prefix6};
+pub use addresses::{Range, RangeError, address, derived6, mac, nodes, prefix6};
+pub use connections::exceeded_limit;
 pub use error::NetworkError;
 pub use firewall_watch::FirewallWatch;
 pub use godwit_proto::cluster::Protocol;
 pub use host_firewall::{Blocked, HostFirewall};
-pub use nat::{NatNetwork, is_taken};
+pub use nat::{Impairment, NatNetwork};
+pub use ports::{Obstacle, Ports, Publish, taken};
 pub use serve::Servers;
 pub use uplinks::{BridgeWatch, Interfaces};
 
@@ -52,7 +63,7 @@ pub const DOMAIN: &str = "godwit.internal";
 pub const BRIDGE: &str = godwit_proto::cluster::Network::NAT_BRIDGE;
 
 /// A NAT network.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
     /// The name of the bridge.
     pub bridge: String,
@@ -60,8 +71,12 @@ pub struct Config {
     pub table: String,
     /// Whose the network is, such as the cluster's id. Another owner's bridge or table is refused.
     pub owner: String,
-    /// The guests' addresses.
+    /// The addresses of the shared networks, which also determine the gateway's MAC address.
     pub range: Range,
+    /// Their MTU.
+    pub mtu: u16,
+    /// The separate networks on the same bridge.
+    pub separate: Vec<Segment>,
     /// This host's own address within the range, one of [`nodes`]. Guests see it instead of the gateway's, which every
     /// node has, and so answer this host wherever they are.
     pub own_address: Option<Ipv4Addr>,
@@ -78,23 +93,41 @@ impl Config {
             table: "godwit".into(),
             owner: owner.into(),
             range: Range::DEFAULT,
+            mtu: NatOptions::DEFAULT_MTU,
+            separate: Vec::new(),
             own_address: None,
-            resolvers: "/etc/resolv.conf".into(),
+            resolvers: dns::SYSTEM_RESOLVERS.into(),
         }
+    }
+
+    /// All subnets, the shared one first.
+    pub(crate) fn segments(&self) -> impl Iterator<Item = Segment> + Clone {
+        let shared = Segment {
+            range: self.range,
+            is_private: false,
+            mtu: self.mtu,
+            own_address: self.own_address,
+        };
+        std::iter::once(shared).chain(self.separate.iter().copied())
+    }
+
+    /// The bridge's port that leads to other nodes.
+    pub(crate) fn port(&self) -> String {
+        format!("{}-nodes", self.bridge)
     }
 }
 
-/// A port of the host that leads to a guest.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Publish {
-    /// The protocol.
-    pub protocol: Protocol,
-    /// The port on every address of the host.
-    pub host_port: u16,
-    /// The guest's address.
-    pub guest: IpAddr,
-    /// The port in the guest.
-    pub guest_port: u16,
+/// A subnet on the bridge.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct Segment {
+    /// Its addresses.
+    pub range: Range,
+    /// Whether it has no route out.
+    pub is_private: bool,
+    /// The MTU that its VMs are told.
+    pub mtu: u16,
+    /// See [`Config::own_address`].
+    pub own_address: Option<Ipv4Addr>,
 }
 
 /// What a guest is told about itself.
@@ -113,4 +146,16 @@ pub trait Leases: Send + Sync + 'static {
     /// The addresses of the guest with this stored name, such as `web` or `red/web`; empty if there is none, or if the
     /// guest at the address `asker` may not know of it.
     fn resolve(&self, name: &str, asker: IpAddr) -> Vec<IpAddr>;
+
+    /// The IPv6 addresses that the same VM has chosen. Its node may have to be asked.
+    fn resolve6<'a>(
+        &'a self,
+        _name: &'a str,
+        _asker: IpAddr,
+    ) -> Pin<Box<dyn Future<Output = Vec<IpAddr>> + Send + 'a>> {
+        Box::pin(std::future::ready(Vec::new()))
+    }
+
+    /// The stored name of the VM with this address, if the VM at `asker` may know of it.
+    fn name_at(&self, address: Ipv4Addr, asker: IpAddr) -> Option<String>;
 }

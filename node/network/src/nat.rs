@@ -1,11 +1,9 @@
 //! The network as the kernel has it: bridge, table, and forwarding.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr};
 
-use socket2::{Domain, Socket, Type};
-
-use crate::addresses::{Range, first6, link_local};
+use crate::addresses::Range;
 use crate::advertise::Router;
 use crate::bridge_lock::Alone;
 use crate::command::{IP, NFT};
@@ -16,9 +14,9 @@ use crate::host_firewall::HostFirewall;
 use crate::return_route;
 use crate::ruleset::Ruleset;
 use crate::sysctl::Settings;
-use crate::table::{self, mark, owner_in};
+use crate::table::{self, owner_in};
 use crate::tunnel;
-use crate::{Config, Protocol, Publish};
+use crate::{Config, bridge, dns, lan};
 
 /// The longest name of an interface, without the byte at its end (`IFNAMSIZ`).
 const MAX_NAME_BYTES: usize = 15;
@@ -35,12 +33,25 @@ pub struct NatNetwork {
     has_new_table: bool,
     can_isolate: bool,
     warnings: Vec<String>,
+    impairments: Vec<Impairment>,
+}
+
+/// What keeps a subnet from working fully on this host.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Impairment {
+    /// The subnet; `None` for all.
+    pub range: Option<Range>,
+    /// Whether the bridge lacks it.
+    pub is_down: bool,
+    /// The cause.
+    pub text: String,
 }
 
 /// What the host's own network means for guests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Facts {
-    pub(crate) mtu: u16,
+    /// The port of the DNS server. The firewall redirects queries if it is not the standard one.
+    pub(crate) dns_port: u16,
     /// Whether the host has IPv6 at all.
     pub(crate) has_ipv6: bool,
     /// Whether the host can pass on what guests send by IPv6.
@@ -58,19 +69,19 @@ impl NatNetwork {
     /// # Errors
     /// The host uses addresses of the range, the bridge or the table belongs to another, a program is missing, or this
     /// process lacks the privilege. Then the host is as it was before.
-    pub fn open(config: Config) -> Result<Self, NetworkError> {
+    pub fn open(mut config: Config) -> Result<Self, NetworkError> {
         check_names(&config)?;
         let _alone = Alone::at(&config.bridge);
         let host = Host::read()?;
         let rules = Ruleset::read()?;
         check_owner(&config, &host, &rules)?;
-        check_range(&config, &host)?;
+        let impairments = leave_out_overlaps(&mut config, &host)?;
 
         let new_links6 = Settings::of(Family::V6, "default");
         let forwards6 = Settings::is_router(Family::V6) || new_links6.can_forward();
         let mut network = Self {
             facts: Facts {
-                mtu: u16::try_from(host.mtu()).unwrap_or(u16::MAX),
+                dns_port: dns::free_port(config.range),
                 has_ipv6: new_links6.exists() && !new_links6.is_on("disable_ipv6"),
                 forwards6,
                 has_way_out6: forwards6 && !host.uplinks(Family::V6).is_empty(),
@@ -79,6 +90,7 @@ impl NatNetwork {
             has_new_table: rules.owner(&config.table).is_none(),
             can_isolate: true,
             warnings: Vec::new(),
+            impairments,
             config,
         };
         if let Err(error) = network.bring_up(&host, &rules) {
@@ -97,12 +109,23 @@ impl NatNetwork {
             network.warnings.push(text);
         }
         match HostFirewall::with(&rules, host) {
-            Ok(firewall) => network.warnings.extend(
-                firewall
-                    .on_nat(&network.config.bridge)
-                    .iter()
-                    .map(ToString::to_string),
-            ),
+            Ok(firewall) => {
+                let (bridge, port) = (&network.config.bridge, network.facts.dns_port);
+                for blocked in firewall
+                    .on_nat(bridge)
+                    .into_iter()
+                    .chain(firewall.on_moved_dns(bridge, port))
+                {
+                    network.warnings.push(blocked.to_string());
+                    network
+                        .impairments
+                        .extend(blocked.is_certain.then(|| Impairment {
+                            range: None,
+                            is_down: false,
+                            text: blocked.to_string(),
+                        }));
+                }
+            }
             Err(error) => network.warnings.push(format!(
                 "cannot check whether a firewall blocks VM traffic: {}",
                 error.coded()
@@ -115,6 +138,12 @@ impl NatNetwork {
     #[must_use]
     pub fn warnings(&self) -> &[String] {
         &self.warnings
+    }
+
+    /// What is certainly in the way of a subnet.
+    #[must_use]
+    pub fn impairments(&self) -> &[Impairment] {
+        &self.impairments
     }
 
     /// Whether the firewall table was missing, so that it lacks the published ports and the VMs that have arrived.
@@ -140,38 +169,16 @@ impl NatNetwork {
     pub fn router(&self) -> Option<Router> {
         self.facts.has_ipv6.then_some(Router {
             range: self.config.range,
-            mtu: self.facts.mtu,
+            mtu: self.config.mtu,
             forwards: self.facts.forwards6,
             has_way_out: self.facts.has_way_out6,
         })
     }
 
-    /// Makes exactly these ports of the host lead to guests.
-    ///
-    /// Returns the ports that are left out, because a program of the host listens on them or an earlier entry has them.
-    ///
-    /// # Errors
-    /// The table is gone, or this process lacks the privilege. Then the ports are as before.
-    pub fn publish(&self, ports: &[Publish]) -> Result<Vec<Publish>, NetworkError> {
-        let mut published = BTreeMap::new();
-        let mut left_out = Vec::new();
-        for port in ports {
-            let key = (port.protocol, port.host_port);
-            if published.contains_key(&key) || is_taken(port) {
-                left_out.push(*port);
-            } else {
-                published.insert(key, *port);
-            }
-        }
-        let text = table::published(&self.config.table, &published);
-        NFT.run("set up port forwarding", &["-f", "-"], &text)?;
-        Ok(left_out)
-    }
-
     /// Keeps the WireGuard packets of these hosts from a VM that publishes [`tunnel::WIREGUARD_PORT`].
     ///
     /// # Errors
-    /// As [`NatNetwork::publish`].
+    /// The table is gone, or this process lacks the privilege.
     pub fn set_tunnel_peers(&self, hosts: &BTreeSet<IpAddr>) -> Result<(), NetworkError> {
         let text = table::tunnel_peers(&self.config.table, hosts);
         NFT.run("set up port forwarding", &["-f", "-"], &text)?;
@@ -186,8 +193,9 @@ impl NatNetwork {
         check_names(config)?;
         let (host, rules) = (Host::read()?, Ruleset::read()?);
         check_owner(config, &host, &rules)?;
-        check_range(config, &host)?;
-        let text = table::text(config, &Default::default());
+        let mut config = config.clone();
+        leave_out_overlaps(&mut config, &host)?;
+        let text = table::text(&config, dns::PORT, &Default::default());
         NFT.run("create a firewall table", &["--check", "-f", "-"], &text)?;
         Ok(())
     }
@@ -196,13 +204,8 @@ impl NatNetwork {
     #[must_use]
     pub fn free_range() -> Range {
         let host = Host::read().unwrap_or_default();
-        let is_free = |range: &Range| {
-            let config = Config {
-                range: *range,
-                ..Config::new("")
-            };
-            check_range(&config, &host).is_ok()
-        };
+        let is_free =
+            |range: &Range| check_range(*range, |block| host.uses(block, crate::BRIDGE, 0)).is_ok();
         Range::CANDIDATES
             .into_iter()
             .find(is_free)
@@ -224,7 +227,7 @@ impl NatNetwork {
     /// # Errors
     /// The network is not up, or this process lacks the privilege.
     pub fn set_arrived(config: &Config, guests: &BTreeSet<Ipv4Addr>) -> Result<(), NetworkError> {
-        let text = table::arrived(&config.table, guests);
+        let text = table::nics(&config.table, "arrived", guests);
         NFT.run("update the firewall for migrated VMs", &["-f", "-"], &text)?;
         Ok(())
     }
@@ -275,15 +278,8 @@ impl NatNetwork {
             guarded(&outside[index], &earlier, is_router, forwards)
         });
         // The table is there before anything is forwarded.
-        let text = table::text(&self.config, &guarded);
-        let complete = text.clone() + &table::isolation(&self.config);
-        if let Err(error) = NFT.run("enable host isolation", &["-f", "-"], &complete) {
-            NFT.run("write the network's firewall table", &["-f", "-"], &text)?;
-            self.can_isolate = false;
-            self.warnings.push(error.to_string());
-        }
-        self.bring_up_bridge(host)?;
-
+        self.write_table(&guarded)?;
+        bridge::configure(&self.config, host, self.facts.has_ipv6)?;
         let bridge = &self.config.bridge;
         for (family, interfaces) in Family::BOTH.into_iter().zip(&guarded) {
             guard_record::write(host, bridge, family, interfaces);
@@ -301,64 +297,25 @@ impl NatNetwork {
         }
         let up = ["link", "set", bridge, "up"];
         IP.run("bring up the network's bridge", &up, "")?;
+        return_route::prefer_bridge(
+            self.config
+                .segments()
+                .map(|one| one.range)
+                .filter(|range| host.diverts(*range)),
+        )?;
         return_route::route(Family::V4, bridge, self.config.range)
     }
 
-    fn bring_up_bridge(&self, host: &Host) -> Result<(), NetworkError> {
-        let Config { bridge, range, .. } = &self.config;
-        let link = host.link(bridge);
-        let mut commands = Vec::new();
-        let mac = text_of(host_mac(range.gateway()));
-        match link {
-            None => commands.push(format!("link add {bridge} address {mac} type bridge")),
-            // The network was created again with another subnet.
-            Some(link) if link.mac != mac => {
-                commands.push(format!("link set {bridge} address {mac}"));
-            }
-            Some(_) => {}
+    /// Writes the table with host isolation if the kernel has the modules for that.
+    fn write_table(&mut self, guarded: &[BTreeSet<String>; 2]) -> Result<(), NetworkError> {
+        let text = table::text(&self.config, self.facts.dns_port, guarded);
+        let isolation = table::isolation(&self.config, self.facts.dns_port);
+        let write = |operation, text: &str| NFT.run(operation, &["-f", "-"], text);
+        if let Err(error) = write("enable host isolation", &format!("{text}{isolation}")) {
+            write("write the network's firewall table", &text)?;
+            self.can_isolate = false;
+            self.warnings.push(error.to_string());
         }
-        let alias = mark(&self.config.owner);
-        commands.push(format!("link set {bridge} alias \"{alias}\""));
-        let mtu = self.facts.mtu;
-        if link.is_none_or(|link| link.mtu != u32::from(mtu)) {
-            commands.push(format!("link set {bridge} mtu {mtu}"));
-        }
-        // With snooping, a guest that poses as a querier of multicast groups would keep questions for hardware addresses
-        // away from the port to other nodes.
-        commands.push(format!("link set {bridge} type bridge mcast_snooping 0"));
-        let mut wanted = vec![(IpAddr::V4(range.gateway()), range.prefix())];
-        let own_address = self.config.own_address;
-        wanted.extend(own_address.map(|address| (address.into(), 32)));
-        if self.facts.has_ipv6 {
-            // The router's address, which guests keep when they move, is the same however this host chooses such ones.
-            wanted.push((link_local(host_mac(range.gateway())).into(), 64));
-            wanted.push((range.gateway6().into(), range.block6().1));
-            wanted.extend(own_address.map(|address| (first6(address).into(), 128)));
-        }
-        let addresses = link.iter().flat_map(|link| &link.addresses);
-        let global = addresses.filter(|address| address.scope.as_deref() == Some("global"));
-        for found in global.filter_map(|a| Some((a.local?, a.prefix))) {
-            if !wanted.contains(&found) {
-                let (address, prefix) = found;
-                commands.push(format!("address delete {address}/{prefix} dev {bridge}"));
-            }
-        }
-        for (address, prefix) in wanted {
-            let option = match (address, prefix) {
-                // The host sends from the gateway's unless told otherwise.
-                (IpAddr::V6(_), 128) => " nodad preferred_lft 0",
-                (IpAddr::V6(_), _) => " nodad",
-                (IpAddr::V4(_), _) => "",
-            };
-            commands.push(format!(
-                "address replace {address}/{prefix} dev {bridge}{option}"
-            ));
-        }
-        IP.run(
-            "set up the network's bridge",
-            &["-batch", "-"],
-            &commands.join("\n"),
-        )?;
         Ok(())
     }
 }
@@ -391,7 +348,9 @@ fn close(config: &Config, rules: &Ruleset) -> Result<(), NetworkError> {
             return_route::forget(family, bridge)?;
         }
     }
+    return_route::prefer_bridge([])?;
     let host = Host::read()?;
+    lan::remove_links(&host, &BTreeSet::new())?;
     if has_taps(&host, bridge) {
         // Without the table, guests could reach what listens on the host's loopback addresses.
         return Settings::of(Family::V4, bridge).set("route_localnet", false);
@@ -504,23 +463,49 @@ fn check_owner(config: &Config, host: &Host, rules: &Ruleset) -> Result<(), Netw
     Ok(())
 }
 
-fn check_range(config: &Config, host: &Host) -> Result<(), NetworkError> {
-    let blocks = |range: Range| {
-        let (address, prefix) = range.block6();
-        [
-            (range.gateway().into(), range.prefix()),
-            (IpAddr::V6(address), prefix),
-        ]
-    };
-    let uses = |range: Range| {
-        let mut blocks = blocks(range).into_iter();
-        blocks.find_map(|block| Some((block, host.uses(block, &config.bridge)?)))
-    };
-    let Some((block, (taken, interface))) = uses(config.range) else {
+/// Removes the separate subnets that this host uses otherwise. One that is up already stays, because its VMs need DHCP and DNS.
+fn leave_out_overlaps(config: &mut Config, host: &Host) -> Result<Vec<Impairment>, NetworkError> {
+    let mut found = Vec::new();
+    for range in Vec::from_iter(config.segments().map(|one| one.range)) {
+        // A wider route loses to the bridge's.
+        let Err(error) = check_range(range, |block| host.uses(block, &config.bridge, block.1))
+        else {
+            continue;
+        };
+        let mut present = host
+            .link(&config.bridge)
+            .into_iter()
+            .flat_map(|link| &link.addresses);
+        let is_down = !present.any(|address| address.local == Some(range.gateway().into()));
+        if is_down && range == config.range {
+            return Err(error);
+        }
+        config.separate.retain(|one| !is_down || one.range != range);
+        found.push(Impairment {
+            range: Some(range),
+            is_down,
+            text: error.to_string(),
+        });
+    }
+    Ok(found)
+}
+
+fn check_range(
+    range: Range,
+    uses: impl Fn((IpAddr, u8)) -> Option<(String, String)>,
+) -> Result<(), NetworkError> {
+    let (address, prefix) = range.block6();
+    let mut blocks = [
+        (range.gateway().into(), range.prefix()),
+        (IpAddr::V6(address), prefix),
+    ]
+    .into_iter();
+    let Some((block, (taken, interface))) = blocks.find_map(|block| Some((block, uses(block)?)))
+    else {
         return Ok(());
     };
     let range = match block.0 {
-        IpAddr::V4(_) => config.range.to_string(),
+        IpAddr::V4(_) => range.to_string(),
         IpAddr::V6(address) => format!("{address}/{}", block.1),
     };
     Err(NetworkError::Overlap {
@@ -528,34 +513,6 @@ fn check_range(config: &Config, host: &Host) -> Result<(), NetworkError> {
         taken,
         interface,
     })
-}
-
-/// Whether a program of the host listens on the port. Guests must not take away the host's own services, such as SSH.
-#[must_use]
-pub fn is_taken(port: &Publish) -> bool {
-    // Two concurrent probes would find each other.
-    static PROBING: std::sync::Mutex<()> = std::sync::Mutex::new(());
-    let _probing = PROBING.lock();
-    let (domain, any): (_, IpAddr) = match port.guest {
-        IpAddr::V4(_) => (Domain::IPV4, Ipv4Addr::UNSPECIFIED.into()),
-        IpAddr::V6(_) => (Domain::IPV6, Ipv6Addr::UNSPECIFIED.into()),
-    };
-    let kind = match port.protocol {
-        Protocol::Tcp => Type::STREAM,
-        Protocol::Udp => Type::DGRAM,
-    };
-    let bind = || {
-        let socket = Socket::new(domain, kind, None)?;
-        // Connections that ended a moment ago do not count.
-        socket.set_reuse_address(port.protocol == Protocol::Tcp)?;
-        if domain == Domain::IPV6 {
-            socket.set_only_v6(true)?;
-        }
-        socket.bind(&SocketAddr::new(any, port.host_port).into())
-    };
-    // The firewall tells the tunnel's packets from a VM's, so the two can share a port.
-    bind().is_err_and(|error: std::io::Error| error.kind() == std::io::ErrorKind::AddrInUse)
-        && !(port.protocol == Protocol::Udp && tunnel::listens_on(port.host_port))
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! The way of connections that began on another node: a route of their own, which only packets from the bridge take.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use serde::Deserialize;
@@ -15,12 +16,17 @@ use crate::table::MARKED;
 /// The place of the rule among the host's routing rules: before those of VPNs.
 const PRIORITY: u32 = 677;
 
+/// The place of the rules of [`prefer_bridge`].
+const SUBNET_PRIORITY: u32 = 678;
+
 /// A routing rule of the host.
 #[derive(Debug, Deserialize)]
 struct Rule {
     priority: u32,
     iif: Option<String>,
     table: Option<String>,
+    dst: Option<String>,
+    dstlen: Option<u8>,
 }
 
 /// The router that stands for the nodes where connections began.
@@ -61,6 +67,37 @@ pub(crate) fn forget(family: Family, bridge: &str) -> Result<(), NetworkError> {
         let command = format!("rule delete {}", selector(bridge));
         let arguments = [family.flag(), "-batch", "-"];
         IP.run("remove a routing rule", &arguments, &command)?;
+    }
+    Ok(())
+}
+
+/// Has exactly these subnets looked up in the main table first. A VPN's table would take them, however wide its route is.
+pub(crate) fn prefer_bridge(ranges: impl IntoIterator<Item = Range>) -> Result<(), NetworkError> {
+    let rules: Vec<Rule> = IP.ask(
+        "read the host's routing rules",
+        &["-4", "-json", "rule", "show"],
+    )?;
+    let own = rules
+        .into_iter()
+        .filter(|rule| rule.priority == SUBNET_PRIORITY && rule.table.as_deref() == Some("main"));
+    let present =
+        BTreeSet::from_iter(own.filter_map(|rule| Some(format!("{}/{}", rule.dst?, rule.dstlen?))));
+    let wanted = BTreeSet::from_iter(ranges.into_iter().map(|range| range.to_string()));
+    let changes = wanted.symmetric_difference(&present).map(|range| {
+        let verb = if wanted.contains(range) {
+            "add"
+        } else {
+            "delete"
+        };
+        format!("rule {verb} priority {SUBNET_PRIORITY} to {range} lookup main\n")
+    });
+    let commands = String::from_iter(changes);
+    if !commands.is_empty() {
+        IP.run(
+            "route the subnets of VMs",
+            &["-4", "-batch", "-"],
+            &commands,
+        )?;
     }
     Ok(())
 }

@@ -8,9 +8,9 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::dns::{self, Resolver};
+use crate::dns::{self, Resolver, Scope};
 use crate::nat::Facts;
-use crate::{Leases, NatNetwork, NetworkError, dhcp};
+use crate::{Leases, NatNetwork, NetworkError, Segment, dhcp};
 
 /// How long a server waits when the kernel reports an error, such as a bridge that is down.
 const REST: Duration = Duration::from_secs(1);
@@ -21,6 +21,7 @@ pub struct Servers {
     _tasks: JoinSet<()>,
     failures: Vec<NetworkError>,
     facts: Facts,
+    segments: Vec<Segment>,
 }
 
 impl Servers {
@@ -53,6 +54,7 @@ impl NatNetwork {
             failures: failures.collect(),
             _tasks: tasks,
             facts: self.facts,
+            segments: self.config.segments().collect(),
         }
     }
 
@@ -60,32 +62,43 @@ impl NatNetwork {
     /// others: the bridge was created again, guests have to be told something else, or a server is missing.
     #[must_use]
     pub fn is_served_by(&self, servers: &Servers) -> bool {
-        !self.is_new && servers.failures.is_empty() && servers.facts == self.facts
+        !self.is_new
+            && servers.failures.is_empty()
+            && servers.facts == self.facts
+            && self.config.segments().eq(servers.segments.iter().copied())
     }
 
     fn serve_addresses(&self, leases: &Arc<dyn Leases>, tasks: &mut JoinSet<()>) -> io::Result<()> {
-        let network = dhcp::Network {
-            range: self.config.range,
-            mtu: self.facts.mtu,
-        };
+        let networks = self.config.segments().map(|one| dhcp::Network {
+            range: one.range,
+            mtu: one.mtu,
+            has_router: !one.is_private,
+        });
         let socket = dhcp::listen(&self.config.bridge)?;
-        tasks.spawn(dhcp::serve(socket, network, Arc::clone(leases)));
+        tasks.spawn(dhcp::serve(socket, networks.collect(), Arc::clone(leases)));
         Ok(())
     }
 
     fn serve_names(&self, leases: Arc<dyn Leases>, tasks: &mut JoinSet<()>) -> io::Result<()> {
         let config = &self.config;
-        let gateways = [
-            Some(IpAddr::V4(config.range.gateway())),
-            self.facts.has_ipv6.then(|| config.range.gateway6().into()),
-        ];
-        let own: Vec<_> = gateways.into_iter().flatten().collect();
-        let resolver = Resolver::new(leases, config.resolvers.clone(), own.clone());
-        let resolver = Arc::new(resolver);
-        for address in own {
-            let (udp, tcp) = dns::listen(&config.bridge, address)?;
-            tasks.spawn(Arc::clone(&resolver).serve_udp(udp));
-            tasks.spawn(Arc::clone(&resolver).serve_tcp(tcp));
+        let ranges = config.segments().map(|one| one.range).collect();
+        let resolver = Arc::new(Resolver::new(leases, config.resolvers.clone(), ranges));
+        for segment in config.segments() {
+            let gateway6 = self.facts.has_ipv6.then(|| segment.range.gateway6().into());
+            for address in [IpAddr::V4(segment.range.gateway())]
+                .into_iter()
+                .chain(gateway6)
+            {
+                let (udp, tcp) =
+                    dns::listen(&config.bridge, (address, self.facts.dns_port).into())?;
+                let scope = if segment.is_private {
+                    Scope::Guests
+                } else {
+                    Scope::All
+                };
+                tasks.spawn(Arc::clone(&resolver).serve_udp(udp, scope));
+                tasks.spawn(Arc::clone(&resolver).serve_tcp(tcp, scope));
+            }
         }
         Ok(())
     }

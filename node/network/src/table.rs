@@ -1,6 +1,6 @@
 //! The text of the network's table, for `nft`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt::Write;
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -9,7 +9,7 @@ use crate::host::Family;
 use crate::nat::{HOST, host_mac, text_of};
 use crate::tap_filter::ISOLATED_GROUP;
 use crate::tunnel::{firewall_rules, vxlan_match, wireguard_match};
-use crate::{Config, Protocol, Publish};
+use crate::{Config, Range, Segment, dns};
 
 /// What the mark of a bridge and of a table begins with. The owner follows.
 const MARK: &str = "godwit network of ";
@@ -41,16 +41,27 @@ pub(crate) fn guarded_set(family: Family) -> &'static str {
 ///
 /// `guarded` are the interfaces that forward only because of guests. What they receive for another network is dropped, so
 /// the host becomes no router.
-pub(crate) fn text(config: &Config, guarded: &[BTreeSet<String>; 2]) -> String {
+pub(crate) fn text(config: &Config, dns_port: u16, guarded: &[BTreeSet<String>; 2]) -> String {
     let Config { bridge, table, .. } = config;
-    let range = config.range;
-    let (block, length) = range.block6();
-    let range6 = format!("{block}/{length}");
+    let (range, range6) = (
+        each(config, |range| range.to_string()),
+        each(config, block6),
+    );
+    let (gateway, gateway6) = (each(config, Range::gateway), each(config, Range::gateway6));
+    let redirected = String::from_iter(config.segments().filter(|_| dns_port != dns::PORT).map(|one| {
+        let (v4, v6, queries) = (one.range.gateway(), one.range.gateway6(), "meta l4proto { tcp, udp } th dport 53");
+        format!("ip daddr {v4} {queries} dnat ip to {v4}:{dns_port}\nip6 daddr {v6} {queries} dnat ip6 to [{v6}]:{dns_port}\n")
+    }));
+    let private = String::from_iter(config.separate.iter().filter(|one| one.is_private).map(|one| {
+        let (v4, v6) = (one.range, block6(one.range));
+        format!("oifname != \"{bridge}\" ip saddr {v4} drop\noifname != \"{bridge}\" ip6 saddr {v6} drop\n")
+    }));
     let mark = mark(&config.owner);
-    let gateway_mac = text_of(host_mac(range.gateway()));
+    let gateway_mac = text_of(host_mac(config.range.gateway()));
     let [one, two] = HOST;
     let by_node = format!("ether saddr & ff:ff:00:00:00:00 == {one:02x}:{two:02x}:00:00:00:00");
-    let [host, answered, answered6] = source_translation(config);
+    let translated =
+        String::from_iter(config.segments().map(|one| source_translation(config, one)));
     // With br_netfilter, the frames that an uplink bridges among its ports pass the forward hook too.
     let uplinks: BTreeSet<_> = guarded.iter().flatten().collect();
     let bridged = uplinks.iter().map(|name| {
@@ -64,10 +75,24 @@ flush table inet {table}
 table inet {table} {{
     map published4 {{ type inet_proto . inet_service : ipv4_addr . inet_service; }}
     map published6 {{ type inet_proto . inet_service : ipv6_addr . inet_service; }}
+    map bound4 {{ type ipv4_addr . inet_proto . inet_service : ipv4_addr . inet_service; }}
+    map bound6 {{ type ipv6_addr . inet_proto . inet_service : ipv6_addr . inet_service; }}
+    # The ports of VMs that are published: on this node, and on every node.
+    set targets4 {{ type ipv4_addr . inet_proto . inet_service; }}
+    set everywhere4 {{ type ipv4_addr . inet_proto . inet_service; }}
+    # LAN addresses: each VM's uplink and address. For those that run here also the reverse, and the uplink's own address.
+    set lan_routes {{ type ipv4_addr . iface_index; }}
+    map lan_sources {{ type ipv4_addr : ipv4_addr; }}
+    set lan_local {{ type ipv4_addr; }}
+    map lan_targets {{ type ipv4_addr : ipv4_addr; }}
+    map lan_hosts {{ type ipv4_addr : ipv4_addr; }}
     set godwit_guarded4 {{ type ifname; }}
     set godwit_guarded6 {{ type ifname; }}
     set arrived4 {{ type ipv4_addr; }}
     set arrived6 {{ type ipv6_addr; flags interval; }}
+    # The VMs that have too many connections.
+    set limited4 {{ type ipv4_addr; }}
+    set limited6 {{ type ipv6_addr; flags interval; }}
     set peers4 {{ type ipv4_addr; }}
     set peers6 {{ type ipv6_addr; }}
     # The host answers its own loopback addresses on the bridge, so that published ports work there. Guests may not.
@@ -78,6 +103,7 @@ table inet {table} {{
         ip daddr 127.0.0.0/8 drop comment "{mark}"
         # Where bridges ask the firewall: the connection is known to the node that sent this, and not here.
         {by_node} ether daddr != {gateway_mac} notrack
+        ip saddr . fib daddr oif @lan_routes ip daddr != @lan_local ip saddr . meta l4proto . th sport != @targets4 notrack
     }}
     # Connections that a guest has taken with it are known where they began.
     chain continued {{
@@ -85,16 +111,32 @@ table inet {table} {{
         # Nearly every packet: what follows costs throughput.
         ct state established,related accept
         iifname "{bridge}" {by_node} ether daddr {gateway_mac} ct state new,invalid drop
+        # Only one direction of these passes here, which other firewalls would drop as invalid.
+        iifname "{bridge}" ip saddr . fib daddr oif @lan_routes notrack accept
+        iifname "{bridge}" ip saddr . meta l4proto . th sport @everywhere4 ip daddr != {range} ct state new,invalid meta mark set {MARKED} notrack accept
         iifname "{bridge}" ip saddr @arrived4 ip daddr != {range} ct state new,invalid tcp flags & (syn | ack) != syn meta mark set {MARKED}
         iifname "{bridge}" ip6 saddr @arrived6 ip6 daddr != {range6} ct state new,invalid tcp flags & (syn | ack) != syn meta mark set {MARKED}
+        ip saddr @limited4 ct state new drop
+        ip6 saddr @limited6 ct state new drop
     }}
     chain arriving {{
         type nat hook prerouting priority dstnat; policy accept;
         ip saddr @peers4 {wireguard} accept
         ip6 saddr @peers6 {wireguard} accept
-        fib daddr type local dnat ip to meta l4proto . th dport map @published4
-        fib daddr type local dnat ip6 to meta l4proto . th dport map @published6
+        iifname "{bridge}" dnat ip to ip daddr map @lan_targets
+        fib daddr type local jump to_guests
     }}
+
+    chain to_guests {{
+        {redirected}
+        ip daddr {gateway} meta l4proto {{ tcp, udp }} th dport {{ 53, 67, {dns_port} }} accept
+        ip6 daddr {gateway6} meta l4proto {{ tcp, udp }} th dport {{ 53, {dns_port} }} accept
+        dnat ip to ip daddr . meta l4proto . th dport map @bound4
+        dnat ip to meta l4proto . th dport map @published4
+        dnat ip6 to ip6 daddr . meta l4proto . th dport map @bound6
+        ip6 daddr != ::1 dnat ip6 to meta l4proto . th dport map @published6
+    }}
+
     # The tunnel's probes carry a secret, which a VM that publishes their port must not get.
     chain probes {{
         type filter hook output priority raw; policy accept;
@@ -102,11 +144,17 @@ table inet {table} {{
     }}
     chain begun_here {{
         type nat hook output priority -100; policy accept;
-        fib daddr type local dnat ip to meta l4proto . th dport map @published4
-        ip6 daddr != ::1 fib daddr type local dnat ip6 to meta l4proto . th dport map @published6
+        dnat ip to ip daddr map @lan_targets
+        fib daddr type local jump to_guests
     }}
     chain forwarded {{
         type filter hook forward priority filter; policy accept;
+        # An uplink may have a smaller MTU than the network, and the errors that say so are often filtered.
+        tcp flags syn iifname "{bridge}" oifname != "{bridge}" tcp option maxseg size set rt mtu
+        tcp flags syn oifname "{bridge}" iifname != "{bridge}" tcp option maxseg size set rt mtu
+        {private}
+        ct state new ip daddr @limited4 drop
+        ct state new ip6 daddr @limited6 drop
         iifname "{bridge}" accept
         ct state established,related accept
         ct status dnat accept
@@ -123,12 +171,17 @@ table inet {table} {{
     }}
     chain leaving {{
         type nat hook postrouting priority srcnat; policy accept;
+        ip saddr . oif @lan_routes accept
         ip saddr {range} ip daddr != {range} oifname != "{bridge}" masquerade
         ip6 saddr {range6} ip6 daddr != {range6} oifname != "{bridge}" masquerade
-        # A guest that answers a neighbour, or the host's loopback address, must answer by way of the host.
-        oifname "{bridge}" ct status dnat ip saddr {{ {range}, 127.0.0.0/8 }} {answered}
-        oifname "{bridge}" ct status dnat ip6 saddr {range6} {answered6}
-        {host}
+        # As from any other node. With this node's address on the NAT network, a VM would pass rules that are for nodes.
+        oifname "{bridge}" ct status dnat ct original ip daddr @lan_local snat ip to ip daddr map @lan_hosts
+        {translated}
+    }}
+
+    chain from_lan_address {{
+        type filter hook postrouting priority srcnat + 10; policy accept;
+        ip saddr . oif @lan_routes ip saddr set ip saddr map @lan_sources
     }}
 }}
 "#
@@ -141,29 +194,48 @@ table inet {table} {{
     text
 }
 
-/// The rules for what a host begins, and the IPv4 and IPv6 statements for what a guest must answer by way of a host.
-fn source_translation(config: &Config) -> [String; 3] {
-    let Some(own) = config.own_address else {
-        return [String::new(), "masquerade".into(), "masquerade".into()];
-    };
-    let Config { bridge, range, .. } = config;
-    let (gateway, gateway6, own6) = (range.gateway(), range.gateway6(), first6(own));
-    let host = format!(
-        "oifname \"{bridge}\" ip saddr {gateway} udp sport != 67 snat ip to {own}\n        \
-         oifname \"{bridge}\" ip saddr {gateway} meta l4proto != udp snat ip to {own}\n        \
-         oifname \"{bridge}\" ip6 saddr {gateway6} snat ip6 to {own6}"
+/// An anonymous set with a value for each subnet.
+fn each<T: ToString>(config: &Config, value: impl Fn(Range) -> T) -> String {
+    let values = config.segments().map(|one| value(one.range).to_string());
+    format!("{{ {} }}", Vec::from_iter(values).join(", "))
+}
+
+fn block6(range: Range) -> String {
+    let (block, length) = range.block6();
+    format!("{block}/{length}")
+}
+
+/// The rules that make the VMs of `segment` respond to this host: for what it begins itself, and for a published port that a
+/// neighbor or a loopback address uses.
+fn source_translation(config: &Config, segment: Segment) -> String {
+    let (to_vm, range) = (format!("oifname \"{}\"", config.bridge), segment.range);
+    let (neighbors, neighbors6, range6) = (
+        each(config, |range| range),
+        each(config, block6),
+        block6(range),
     );
-    [
-        host,
-        format!("snat ip to {own}"),
-        format!("snat ip6 to {own6}"),
-    ]
+    let (gateway, gateway6) = (range.gateway(), range.gateway6());
+    let own = segment.own_address.unwrap_or(gateway);
+    let own6 = segment.own_address.map_or(gateway6, first6);
+    format!(
+        "{to_vm} ct status dnat ip daddr {range} ip saddr {neighbors} snat ip to {own}
+        {to_vm} ct status dnat ip daddr {range} ip saddr 127.0.0.0/8 snat ip to {own}
+        {to_vm} ct status dnat ip6 daddr {range6} ip6 saddr {neighbors6} snat ip6 to {own6}
+        {to_vm} ip saddr {gateway} udp sport != 67 snat ip to {own}
+        {to_vm} ip saddr {gateway} meta l4proto != udp snat ip to {own}
+        {to_vm} ip6 saddr {gateway6} snat ip6 to {own6}
+        "
+    )
 }
 
 /// The rules of host isolation, to follow [`text`] in the same transaction. They need further kernel modules.
-pub(crate) fn isolation(config: &Config) -> String {
+pub(crate) fn isolation(config: &Config, dns_port: u16) -> String {
     let Config { bridge, table, .. } = config;
-    let (gateway, gateway6) = (config.range.gateway(), config.range.gateway6());
+    let (gateway, gateway6, port) = (
+        each(config, Range::gateway),
+        each(config, Range::gateway6),
+        config.port(),
+    );
     format!(
         r#"add table bridge {table}
 flush table bridge {table}
@@ -171,6 +243,8 @@ table bridge {table} {{
     chain to_host {{
         type filter hook input priority filter; policy accept;
         iifgroup {ISOLATED_GROUP} meta priority set {ISOLATED}
+        # The broadcasts of VMs on other nodes.
+        iifname "{port}" ether daddr & 01:00:00:00:00:00 != 00:00:00:00:00:00 meta priority set {ISOLATED}
     }}
 }}
 table inet {table} {{
@@ -184,9 +258,10 @@ table inet {table} {{
         iifname != "{bridge}" accept
         meta priority != {ISOLATED} accept
         ct state established,related accept
-        ip daddr {{ {gateway}, 255.255.255.255 }} udp dport 67 accept
-        ip daddr {gateway} meta l4proto {{ tcp, udp }} th dport 53 accept
-        ip6 daddr {gateway6} meta l4proto {{ tcp, udp }} th dport 53 accept
+        ip daddr 255.255.255.255 udp dport 67 accept
+        ip daddr {gateway} udp dport 67 accept
+        ip daddr {gateway} meta l4proto {{ tcp, udp }} th dport {dns_port} accept
+        ip6 daddr {gateway6} meta l4proto {{ tcp, udp }} th dport {dns_port} accept
         icmp type echo-request accept
         icmpv6 type {{ echo-request, nd-neighbor-solicit, nd-neighbor-advert }} accept
         reject with icmpx type admin-prohibited
@@ -194,21 +269,6 @@ table inet {table} {{
 }}
 "#
     )
-}
-
-/// The text that replaces all published ports.
-pub(crate) fn published(table: &str, ports: &BTreeMap<(Protocol, u16), Publish>) -> String {
-    let mut text = String::new();
-    for (map, is_v4) in [("published4", true), ("published6", false)] {
-        let ports = ports.values().filter(|port| port.guest.is_ipv4() == is_v4);
-        let elements = ports.map(|port| {
-            let protocol = port.protocol.name();
-            let (outer, guest, inner) = (port.host_port, port.guest, port.guest_port);
-            format!("{protocol} . {outer} : {guest} . {inner}")
-        });
-        fill(&mut text, "map", table, map, elements);
-    }
-    text
 }
 
 /// The text that replaces the hosts whose WireGuard packets are for the tunnel.
@@ -221,18 +281,18 @@ pub(crate) fn tunnel_peers(table: &str, hosts: &BTreeSet<IpAddr>) -> String {
     text
 }
 
-/// The text that replaces the guests that have come from other nodes.
-pub(crate) fn arrived(table: &str, guests: &BTreeSet<Ipv4Addr>) -> String {
+/// The text that replaces the NICs in the two sets whose names begin with `set`.
+pub(crate) fn nics(table: &str, set: &str, nics: &BTreeSet<Ipv4Addr>) -> String {
     let mut text = String::new();
-    let addresses = guests.iter().map(ToString::to_string);
-    fill(&mut text, "set", table, "arrived4", addresses);
-    let prefixes = guests.iter().map(|guest| format!("{}/64", prefix6(*guest)));
-    fill(&mut text, "set", table, "arrived6", prefixes);
+    let addresses = nics.iter().map(ToString::to_string);
+    fill(&mut text, "set", table, &format!("{set}4"), addresses);
+    let prefixes = nics.iter().map(|nic| format!("{}/64", prefix6(*nic)));
+    fill(&mut text, "set", table, &format!("{set}6"), prefixes);
     text
 }
 
 /// Replaces the elements of a set or map.
-fn fill(
+pub(crate) fn fill(
     text: &mut String,
     kind: &str,
     table: &str,

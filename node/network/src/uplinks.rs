@@ -42,6 +42,18 @@ impl Interfaces {
         Ok(Self(parsed.collect()))
     }
 
+    /// Whether an interface has no carrier. A bridge has one as long as any VM is on it, so its uplinks count.
+    pub(crate) fn lacks_carrier(&self, name: &str) -> bool {
+        self.0
+            .iter()
+            .find(|one| one.name == name)
+            .is_some_and(|interface| {
+                let uplinks = self.uplinks(interface);
+                !interface.has_carrier()
+                    || !uplinks.is_empty() && !uplinks.iter().any(|port| port.has_carrier())
+            })
+    }
+
     /// The ports that lead out of the host.
     fn uplinks(&self, bridge: &Interface) -> Vec<&Interface> {
         let ports = self

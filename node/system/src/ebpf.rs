@@ -11,6 +11,7 @@ const BPF_MAP_LOOKUP_ELEM: libc::c_long = 1;
 const BPF_MAP_UPDATE_ELEM: libc::c_long = 2;
 const BPF_MAP_DELETE_ELEM: libc::c_long = 3;
 const BPF_MAP_TYPE_HASH: u32 = 1;
+const BPF_MAP_TYPE_LRU_HASH: u32 = 9;
 const BPF_F_NO_PREALLOC: u32 = 1;
 const BPF_PROG_LOAD: libc::c_long = 5;
 const BPF_PROG_TYPE_SCHED_CLS: u32 = 3;
@@ -61,13 +62,19 @@ impl<const K: usize, const V: usize> Map<K, V> {
     /// # Errors
     /// The kernel has no `bpf` system call, or this process lacks the privilege.
     pub fn new(capacity: u32) -> io::Result<Self> {
-        let create = [
-            BPF_MAP_TYPE_HASH,
-            K as u32,
-            V as u32,
-            capacity,
-            BPF_F_NO_PREALLOC,
-        ];
+        Self::create(BPF_MAP_TYPE_HASH, capacity, BPF_F_NO_PREALLOC)
+    }
+
+    /// Creates an empty map that drops its least recently used entries when it is full. It takes all of its memory at once.
+    ///
+    /// # Errors
+    /// As [`Self::new`].
+    pub fn lru(capacity: u32) -> io::Result<Self> {
+        Self::create(BPF_MAP_TYPE_LRU_HASH, capacity, 0)
+    }
+
+    fn create(kind: u32, capacity: u32, flags: u32) -> io::Result<Self> {
+        let create = [kind, K as u32, V as u32, capacity, flags];
         // SAFETY: the kernel only reads `create`, which has no pointers.
         let result = unsafe {
             libc::syscall(

@@ -141,6 +141,22 @@ pub struct Project {
     pub quota: Quota,
     /// What counts against the limits, including pending changes and unfinished jobs.
     pub used: Resources,
+    /// The most LAN addresses that its VMs may have.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub address_limit: Option<u32>,
+    /// The number of LAN addresses that they have, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub addresses_used: Option<u32>,
+}
+
+/// `PUT /v1/projects/{project}/address-limit`: the project's quota for LAN addresses. Requires feature level 5.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct SetAddressLimit {
+    /// The most LAN addresses that its VMs may have. Without it, there is no limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub limit: Option<u32>,
 }
 
 impl Resource for Identity {

@@ -241,6 +241,9 @@ pub struct Settings {
     /// requires feature level 4.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image_mirror: Option<String>,
+    /// The LAN addresses that VMs may have, such as `192.0.2.50-192.0.2.99`; empty for none. A change requires feature level 5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub address_range: Option<String>,
     /// What happens to VMs whose network or storage has failed on their node. A change requires feature level 5.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub on_host_fault: Option<cluster::HostFaultPolicy>,
@@ -351,6 +354,9 @@ pub struct Configure {
     /// requires feature level 4.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image_mirror: Option<String>,
+    /// The LAN addresses that VMs may have, such as `192.0.2.50-192.0.2.99`; empty for none. A change requires feature level 5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub address_range: Option<String>,
     /// What happens to VMs whose network or storage has failed on their node. A change requires feature level 5.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub on_host_fault: Option<cluster::HostFaultPolicy>,
@@ -455,6 +461,7 @@ impl Settings {
             boot_seconds: Some(settings.boot.time_s),
             nat_tunnel: Some(settings.nat_tunnel),
             migration_transport: Some(settings.migration_transport),
+            address_range: Some(settings.address_range.clone()),
             image_mirror: Some(settings.image_mirror.clone()),
             on_host_fault: Some(settings.on_host_fault),
             cpu_baseline: baseline.map(|baseline| (&baseline.features).into()),
@@ -522,6 +529,7 @@ impl Configure {
             boot: (boot != settings.boot).then_some(boot),
             nat_tunnel: changed(self.nat_tunnel, &settings.nat_tunnel),
             migration_transport: changed(self.migration_transport, &settings.migration_transport),
+            address_range: changed(self.address_range.clone(), &settings.address_range),
             image_mirror: changed(self.image_mirror.clone(), &settings.image_mirror),
             on_host_fault: changed(self.on_host_fault, &settings.on_host_fault),
             digest_delay: changed(self.digest_delay_seconds, &settings.digest_delay_s()),

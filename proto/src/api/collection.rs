@@ -42,6 +42,10 @@ impl CreateRequest for CreateNetwork {
     type Resource = Network;
 }
 
+impl CreateRequest for super::NewNetwork {
+    type Resource = Network;
+}
+
 impl CreateRequest for CreateRule {
     type Resource = Rule;
 }

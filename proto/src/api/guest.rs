@@ -454,6 +454,9 @@ pub struct Guest {
     /// Whether the VM boots a rescue system. Its own configuration returns when it stops or reboots.
     #[serde(default, skip_serializing_if = "super::is_false")]
     pub rescue: bool,
+    /// What nodes report about its published ports, its LAN address and its connections.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub network_warnings: Vec<String>,
     /// Present while the VM is being stopped, and after its grace period has expired, from feature level 4.
     /// Requires the request header `Godwit-Feature-Level: 4`.
     #[serde(default, skip_serializing_if = "Option::is_none")]

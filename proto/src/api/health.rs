@@ -59,6 +59,10 @@ pub enum ConditionKind {
     VmDiskRetries,
     /// A VM cannot read a backup that is attached to it.
     VmBackupUnreadable,
+    /// A route, a firewall or another server of the host is in the way of a NAT network.
+    NatImpaired,
+    /// A published port or the LAN address of a VM does not work, or the VM has too many connections.
+    VmNetwork,
     /// A kind that this version does not know.
     #[serde(other)]
     Unknown,
@@ -74,6 +78,8 @@ impl From<Fault> for ConditionKind {
             Fault::Network(_, NetworkFault::NoBridge) => Self::NoBridge,
             Fault::Network(_, NetworkFault::NoCarrier) => Self::NoCarrier,
             Fault::Network(_, NetworkFault::Mtu) => Self::Mtu,
+            Fault::Network(_, NetworkFault::Impaired) => Self::NatImpaired,
+            Fault::VmNetwork(..) => Self::VmNetwork,
             Fault::Link(_) => Self::PacketLoss,
             Fault::Cpu => Self::CpuBelowBaseline,
             Fault::Clock => Self::ClockSkew,

@@ -48,6 +48,7 @@ mod image;
 mod image_pull;
 mod job;
 mod migration;
+mod network;
 mod nic;
 mod node;
 mod operation;
@@ -114,6 +115,7 @@ pub use image::{Image, Seed, Startup};
 pub use image_pull::{CatalogImage, ImageCatalog, ImagePull, ImagePulls, PullImage, PullPhase};
 pub use job::*;
 pub use migration::{Migration, MigrationPhase, Reason, RepairCause};
+pub use network::*;
 pub use nic::{NetworkCard, NewNetworkCard, SetNic};
 pub use node::{
     Cordon, LeaseState, NatPath, Node, NodeState, NodeUsage, PoolRoom, Processor, ReplaceLabels,

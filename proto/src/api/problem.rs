@@ -154,6 +154,10 @@ pub enum ProblemKind {
     VmDiskErrors,
     /// A VM cannot read a backup that is attached to it.
     VmBackupUnreadable,
+    /// A route, a firewall or another server of a host is in the way of a NAT network.
+    NatImpaired,
+    /// A published port or the LAN address of a VM does not work, or the VM has too many connections.
+    VmNetwork,
     /// A kind that this version does not know.
     #[serde(other)]
     Unknown,

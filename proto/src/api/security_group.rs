@@ -16,9 +16,11 @@ pub struct CreateSecurityGroup {
     /// The group applies to the VMs of its project that have all of these labels. Without labels, it applies to all of them.
     #[serde(default)]
     pub guests: LabelMap,
-    /// The inbound traffic that those VMs accept. A rule is `PROTOCOL[:PORT[-PORT]][,from=SOURCE]`. The protocol is `tcp`,
+    /// The traffic that is allowed. A rule is `PROTOCOL[:PORT[-PORT]][,from=SOURCE]`. The protocol is `tcp`,
     /// `udp`, `icmp` or `any`. The source is an address, a block such as `10.0.0.0/8`, labels of the project's VMs such as
-    /// `role=web,env=prod`, `vms` for all of its VMs, `nodes`, or `any` (the default).
+    /// `role=web,env=prod`, `vms` for all of its VMs, `nodes`, or `any` (the default). With `to=` instead of `from=`, a rule
+    /// allows outbound traffic, and the VM may then send only what such a rule allows; `any,to=none` allows nothing. That
+    /// requires feature level 5.
     #[serde(default)]
     pub rules: Vec<String>,
 }
@@ -54,7 +56,7 @@ pub struct SecurityGroup {
     pub created: Time,
     /// The group applies to the VMs of its project that have all of these labels.
     pub guests: LabelMap,
-    /// The inbound traffic that those VMs accept, in canonical form, such as `tcp:22,from=10.0.0.0/8`.
+    /// The traffic that is allowed, in canonical form, such as `tcp:22,from=10.0.0.0/8` or `tcp:443,to=any`.
     pub rules: Vec<String>,
 }
 

@@ -62,7 +62,7 @@ pub struct GuestUsage {
     /// What the VM's standby costs. Absent while it has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub standby: Option<super::StandbyUsage>,
-    /// The IP addresses that the VM's bridged NICs have claimed in ARP and neighbor discovery, by MAC address.
+    /// The IP addresses that the VM's NICs have claimed in ARP and neighbor discovery, by MAC address. On a NAT network, only those of IPv6.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub addresses: BTreeMap<String, Vec<String>>,
 }

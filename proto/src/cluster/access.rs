@@ -247,6 +247,9 @@ pub struct Project {
     pub meta: Meta,
     /// Its limits.
     pub quota: Quota,
+    /// The most LAN addresses of its VMs. It is not part of the quota, whose type was released.
+    #[rkyv(with = crate::field::Required<{ crate::field::name("project.lan") }, 5>)]
+    pub address_limit: Option<u32>,
 }
 record!(Project, Kind::Project, version = 1);
 
@@ -261,6 +264,7 @@ impl Project {
                 ..Meta::default()
             },
             quota: Quota::default(),
+            address_limit: None,
         }
     }
 }

@@ -502,6 +502,9 @@ pub enum ResourceCommand {
         /// The VLAN of a bridged network.
         #[rkyv(with = Required<{ field::name("create.vlan") }, 3>)]
         vlan: Option<u16>,
+        /// The options of a NAT network.
+        #[rkyv(with = Required<{ field::name("create.nat") }, 5>)]
+        nat: super::NatOptions,
     },
     /// Remove a network from the cluster's state; no guest may be attached to it.
     DeleteNetwork {
@@ -573,6 +576,10 @@ pub enum ResourceCommand {
     CreateBackupVolume(Box<super::NewBackupVolume>),
     /// Give a bridged network this bridge and this VLAN. Requires feature level 5.
     ChangeNetwork(NetworkId, Box<(String, Option<u16>)>),
+    /// Set the MTU of a NAT network, and of those that share its subnet.
+    SetNetworkMtu(NetworkId, u16),
+    /// Replace [`Project::address_limit`](super::Project::address_limit).
+    LimitAddresses(crate::id::ProjectId, Option<u32>),
 }
 record!(ResourceCommand, Kind::ResourceCommand, version = 1);
 

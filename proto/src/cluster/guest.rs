@@ -84,6 +84,12 @@ impl Guest {
         let spelled = labels.filter_map(|(key, value)| PublishedPort::from_label(key, value));
         self.options.ports.iter().copied().chain(spelled)
     }
+
+    /// All of its published ports, with and without a label.
+    pub fn port_mappings(&self) -> impl Iterator<Item = super::PortMapping> {
+        let labeled = self.published_ports().map(Into::into);
+        labeled.chain(self.details.ports.iter().copied())
+    }
 }
 
 /// The configuration of a guest, independent of the node.

@@ -14,6 +14,12 @@ pub struct GuestDetails {
     /// A note for people.
     #[rkyv(with = Required<{ field::name("vm.description") }, 5>)]
     pub description: String,
+    /// An address of the hosts' LAN, which follows the VM.
+    #[rkyv(with = Required<{ field::name("vm.address") }, 5>)]
+    pub address: Option<std::net::Ipv4Addr>,
+    /// Its published ports, besides those that have a [label](GuestOptions).
+    #[rkyv(with = Required<{ field::name("vm.mappings") }, 5>)]
+    pub ports: Vec<super::PortMapping>,
 }
 
 /// A step of [`GuestCommand::Configure`]. Each has the effect of a command of its own.

@@ -49,6 +49,8 @@ pub enum Fault {
     DiskRetries(GuestId),
     /// This VM cannot read a backup that is attached to it.
     BackupUnreadable(GuestId),
+    /// A part of this VM's NAT networking does not work on this node.
+    VmNetwork(GuestId, VmNetworkFault),
 }
 
 impl Fault {
@@ -60,9 +62,19 @@ impl Fault {
             | Self::DiskStalled(id)
             | Self::DiskErrors(id)
             | Self::DiskRetries(id)
-            | Self::BackupUnreadable(id) => Some(id),
+            | Self::BackupUnreadable(id)
+            | Self::VmNetwork(id, _) => Some(id),
             _ => None,
         }
+    }
+
+    /// Whether its detail names what is affected, and so must be current, instead of being a measurement.
+    #[must_use]
+    pub const fn has_exact_detail(self) -> bool {
+        matches!(
+            self,
+            Self::VmNetwork(..) | Self::Network(_, NetworkFault::Impaired)
+        )
     }
 }
 
@@ -88,6 +100,19 @@ pub enum NetworkFault {
     NoCarrier,
     /// An uplink drops frames that the bridge allows.
     Mtu,
+    /// A NAT network is up, but a route, a firewall or another server of the host is in its way.
+    Impaired,
+}
+
+/// What does not work for a VM on a NAT network.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum VmNetworkFault {
+    /// A published port is not forwarded.
+    Port,
+    /// Its LAN address is not served, or another machine uses it.
+    Address,
+    /// It has reached its limit of connections.
+    Connections,
 }
 
 keywords! {

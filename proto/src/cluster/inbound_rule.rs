@@ -1,7 +1,7 @@
 //! The valid rules of security groups, and their text in the API, in files and on the command line.
 //!
 //! ```text
-//! rule     traffic [ ",from=" source ]
+//! rule     traffic [ ",from=" source | ",to=" ( source | "none" ) ]
 //! traffic  "any" | "icmp" | ( "tcp" | "udp" ) [ ":" PORT [ "-" PORT ] ]
 //! source   "any" | "nodes" | "vms" | ADDRESS [ "/" LENGTH ] | KEY "=" VALUE { "," KEY "=" VALUE }
 //! ```
@@ -14,8 +14,7 @@ use std::str::FromStr;
 use super::{InboundRule, Labels, Traffic, TrafficSource};
 
 const ALL_PORTS: (u16, u16) = (1, u16::MAX);
-const SOURCES: &str =
-    "use from= with an address, a block such as 10.0.0.0/8, labels such as role=web, vms or nodes";
+const SOURCES: &str = "use from= or to= with an address, a block such as 10.0.0.0/8, labels such as role=web, vms or nodes";
 
 /// Why a rule is invalid. It does not repeat the rule's text.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -47,6 +46,9 @@ impl InboundRule {
                 return Err(invalid("the first port is above the last", fix));
             }
         }
+        if self.source == TrafficSource::Nobody && !self.is_outbound {
+            return Err(invalid("the source is invalid", SOURCES));
+        }
         if let TrafficSource::Block(address, length) = self.source {
             if length > bits(address) {
                 return Err(invalid_length(address));
@@ -67,15 +69,21 @@ impl FromStr for InboundRule {
     fn from_str(text: &str) -> Result<Self, InboundRuleError> {
         let mut parts = text.split(',').map(str::trim);
         let traffic = parse_traffic(parts.next().unwrap_or_default())?;
-        let source = match parts.next().map(|part| part.strip_prefix("from=")) {
+        let peer = parts.next().map(|part| part.split_once('='));
+        let source = match peer {
             None => TrafficSource::Any,
-            Some(Some(first)) => parse_source(first, parts)?,
-            Some(None) => {
+            Some(Some(("to", "none"))) if parts.clone().next().is_none() => TrafficSource::Nobody,
+            Some(Some(("from" | "to", first))) => parse_source(first, parts)?,
+            Some(_) => {
                 let fix = "write a separate rule for each port or range, and a source as in tcp:22,from=nodes";
-                return Err(invalid("only from= can follow the comma", fix));
+                return Err(invalid("only from= or to= can follow the comma", fix));
             }
         };
-        let rule = Self { traffic, source };
+        let rule = Self {
+            traffic,
+            source,
+            is_outbound: matches!(peer, Some(Some(("to", _)))),
+        };
         rule.check().map(|()| rule)
     }
 }
@@ -93,14 +101,17 @@ impl fmt::Display for InboundRule {
             (first, last) if first == last => write!(f, "{protocol}:{first}")?,
             (first, last) => write!(f, "{protocol}:{first}-{last}")?,
         }
+        let word = if self.is_outbound { "to" } else { "from" };
         match &self.source {
-            TrafficSource::Any => Ok(()),
-            TrafficSource::Nodes => f.write_str(",from=nodes"),
-            TrafficSource::Block(address, length) => write!(f, ",from={address}/{length}"),
-            TrafficSource::Guests(labels) if labels.is_empty() => f.write_str(",from=vms"),
+            TrafficSource::Any if !self.is_outbound => Ok(()),
+            TrafficSource::Any => write!(f, ",{word}=any"),
+            TrafficSource::Nobody => write!(f, ",{word}=none"),
+            TrafficSource::Nodes => write!(f, ",{word}=nodes"),
+            TrafficSource::Block(address, length) => write!(f, ",{word}={address}/{length}"),
+            TrafficSource::Guests(labels) if labels.is_empty() => write!(f, ",{word}=vms"),
             TrafficSource::Guests(labels) => {
                 let labels = labels.iter().map(|(key, value)| format!("{key}={value}"));
-                write!(f, ",from={}", labels.collect::<Vec<_>>().join(","))
+                write!(f, ",{word}={}", labels.collect::<Vec<_>>().join(","))
             }
         }
     }

@@ -73,6 +73,7 @@ mod lost_backup;
 mod meta;
 mod migration;
 mod migration_command;
+mod nat;
 mod node;
 mod notify;
 mod object;
@@ -80,6 +81,7 @@ mod operation;
 mod operation_record;
 mod ownership;
 mod pool_options;
+mod port_mapping;
 mod preparation;
 pub mod project_name;
 mod rbd;
@@ -145,7 +147,7 @@ pub use guest_preferences::GuestPreferences;
 pub use guest_tuning::{GuestTuning, ResourceLimits};
 pub use health::{
     Condition, Fault, HaPause, HaPausePhase, HealthCommand, HostFaultPolicy, LeaderReport,
-    LeaseExtension, NetworkFault, PoolFault,
+    LeaseExtension, NetworkFault, PoolFault, VmNetworkFault,
 };
 pub use image::{Image, ImageCommand};
 pub use inbound_rule::InboundRuleError;
@@ -158,6 +160,7 @@ pub use lost_backup::{LastBackup, LastBackupChange, LostBackup};
 pub use meta::{Labels, Meta};
 pub use migration::{Migration, MigrationPhase, MigrationReason, MigrationResize, NewSize};
 pub use migration_command::{AbortCause, MigrationCommand};
+pub use nat::{AddressRange, NatOptions, NatScope};
 pub use node::{Capacity, CordonCause, KeyAccess, Node, NodeState, OwnCordon, Scheduling};
 pub use notify::{Alert, HostFinding, NotifyCommand, ProblemKey, Receiver, SealedEndpoint};
 pub use object::{Object, ObjectRef};
@@ -165,6 +168,7 @@ pub use operation::{Blocker, Operation, OperationKind, OperationState, VolumeBlo
 pub use operation_record::{OperationRecord, OperationType, SkippedVms};
 pub use ownership::{Handoff, Owner, Ownership, Window};
 pub use pool_options::{PoolChange, PoolOptions, PoolStatus};
+pub use port_mapping::{PortHost, PortMapping};
 pub use preparation::{
     MemoryCopy, Preparation, PreparationChange, PreparationEnd, PreparedMemory, PreparedVm,
 };

@@ -213,7 +213,10 @@ impl ResourceCommand {
                 Some((FeatureLevel::HEALTH, "scrubbing a retained copy"))
             }
             Self::ChangeRetained(..) => super::RetainedCopy::REQUIRES,
-            Self::ChangeNetwork(..) => Some((FeatureLevel::HEALTH, "changing a network")),
+            Self::ChangeNetwork(..) | Self::SetNetworkMtu(..) => {
+                Some((FeatureLevel::HEALTH, "changing a network"))
+            }
+            Self::LimitAddresses(..) => Some((FeatureLevel::HEALTH, "a quota for LAN addresses")),
             Self::CreateBackupVolume(_) => Some((FeatureLevel::HEALTH, "attaching a backup")),
         }
     }

@@ -133,6 +133,9 @@ pub struct Network {
     /// The VLAN of a bridged network.
     #[rkyv(with = crate::field::Required<{ crate::field::name("network.vlan") }, 3>)]
     pub vlan: Option<u16>,
+    /// The options of a NAT network.
+    #[rkyv(with = field::Required<{ field::name("network.nat") }, 5>)]
+    pub nat: super::NatOptions,
 }
 record!(Network, Kind::Network, version = 1);
 

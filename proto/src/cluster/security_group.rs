@@ -42,13 +42,16 @@ impl Object for SecurityGroup {
     }
 }
 
-/// Traffic that a VM accepts.
+/// Traffic that a VM accepts or, despite the released name, may send.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct InboundRule {
-    /// The protocol and the VM's ports.
+    /// The protocol and the destination ports.
     pub traffic: Traffic,
-    /// Who may send it.
+    /// The other end: who may send it, or whom the VM may send it to.
     pub source: TrafficSource,
+    /// Whether the VM sends it. A VM without any such rule may send everything.
+    #[rkyv(with = crate::field::Required<{ crate::field::name("rule.outbound") }, 5>)]
+    pub is_outbound: bool,
 }
 
 /// A protocol, with its first and last destination port.
@@ -75,6 +78,8 @@ pub enum TrafficSource {
     Guests(Labels),
     /// The nodes' addresses on the NAT network, from which `godwit vm ssh` and `godwit vm forward` connect.
     Nodes,
+    /// Nobody. An outbound rule with this only denies what no other allows.
+    Nobody,
 }
 
 /// Commands about security groups. They require feature level 3.

@@ -63,6 +63,9 @@ pub struct Settings {
     /// See [`Settings::digest_delay_s`], which has the default.
     #[rkyv(with = Required<{ field::name("settings.digests") }, 5>)]
     pub digest_delay: Option<u32>,
+    /// The LAN addresses that VMs may have, as an [`AddressRange`](super::AddressRange).
+    #[rkyv(with = Required<{ field::name("settings.lan") }, 5>)]
+    pub address_range: String,
 }
 record!(Settings, Kind::Settings, version = 1);
 
@@ -111,6 +114,9 @@ pub struct Desired {
     /// See [`Settings::digest_delay_s`].
     #[rkyv(with = Required<{ field::name("desired.digests") }, 5>)]
     pub digest_delay: Option<u32>,
+    /// See [`Settings::address_range`].
+    #[rkyv(with = Required<{ field::name("desired.lan") }, 5>)]
+    pub address_range: Option<String>,
 }
 
 keywords! {
@@ -227,6 +233,7 @@ impl Settings {
             nat_tunnel: None,
             migration_transport: None,
             image_mirror: None,
+            address_range: None,
             on_host_fault: None,
             cpu_grouping: None,
             digest_delay: None,
@@ -259,6 +266,11 @@ impl Settings {
             migration_transport: desired
                 .migration_transport
                 .unwrap_or(self.migration_transport),
+            address_range: desired
+                .address_range
+                .as_ref()
+                .unwrap_or(&self.address_range)
+                .clone(),
             image_mirror: desired
                 .image_mirror
                 .as_ref()
@@ -314,6 +326,7 @@ impl Default for Settings {
             nat_tunnel: NatTunnel::default(),
             migration_transport: Transport::default(),
             image_mirror: String::new(),
+            address_range: String::new(),
             on_host_fault: HostFaultPolicy::default(),
             cpu_grouping: CpuGrouping::default(),
             digest_delay: None,

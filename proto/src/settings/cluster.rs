@@ -97,6 +97,11 @@ pub const CLUSTER: &[Setting] = &[
         default: "wireguard", level: 4, ..MIGRATION
     },
     Setting {
+        name: "address_range", option: "address-range", title: "LAN address range",
+        help: "The addresses that `vm set --address` may assign, such as 192.0.2.50-192.0.2.99 or 192.0.2.64/28, separated by commas. If it is empty, only operators of the cluster can assign any",
+        kind: Text, level: 5, ..MIGRATION
+    },
+    Setting {
         name: "keep_room_for_node_loss", option: "keep-room-for-node-loss", title: "Reserve failover capacity (N+1)",
         help: "Reject VM starts and node drains, cordons and removals that would leave too little capacity to restart the VMs of a failed node, unless they are forced",
         kind: Switch, default: "off", ..FAILOVER

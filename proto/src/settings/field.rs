@@ -1,11 +1,13 @@
 //! Converts the stored fields of a VM to and from the values of its settings.
 
+use std::net::Ipv4Addr;
+
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::api::{self, label_map};
-use crate::cluster::{CpuChoice, FailoverPolicy, Labels, VolumeAttachment};
+use crate::cluster::{CpuChoice, FailoverPolicy, Labels, PortMapping, VolumeAttachment};
 use crate::device::Queues;
 use crate::firmware::Firmware;
 use crate::guest::{DiskSpec, HugePages, Kernel};
@@ -147,6 +149,35 @@ impl Field for Option<GuestId> {
         let parsed = text(value).map(|uuid| uuid.to_ascii_lowercase().parse());
         let expected = "a UUID of the form 01234567-89ab-cdef-0123-456789abcdef";
         *self = parsed.transpose().map_err(|_| expected)?;
+        Ok(())
+    }
+}
+
+impl Field for Option<Ipv4Addr> {
+    fn value(&self) -> Value {
+        self.map(|address| address.to_string()).into()
+    }
+
+    fn assign(&mut self, value: &Value) -> Result<(), String> {
+        let expected = "an IPv4 address without a prefix length, such as 192.0.2.50";
+        *self = text(value)
+            .map(str::parse)
+            .transpose()
+            .map_err(|_| expected)?;
+        Ok(())
+    }
+}
+
+impl Field for Vec<PortMapping> {
+    fn value(&self) -> Value {
+        Vec::from_iter(self.iter().map(ToString::to_string))
+            .join(",")
+            .value()
+    }
+
+    fn assign(&mut self, value: &Value) -> Result<(), String> {
+        let parsed = PortMapping::parse_list(text(value).unwrap_or_default());
+        *self = parsed.map_err(|error| format!("a list of ports, but {error}"))?;
         Ok(())
     }
 }

@@ -3,6 +3,7 @@
 use serde_json::Value;
 
 use super::{Kind, Setting, field};
+use crate::cluster::PortMapping;
 use crate::device::Queues;
 use crate::hardware::MEMORY_SECTION_BYTES;
 
@@ -70,6 +71,9 @@ impl Shown<'_> {
                             .map(str::to_ascii_lowercase)
                     };
                     or_id(wanted) == or_id(shown)
+                }
+                ("ports", _) => {
+                    PortMapping::parse_list(&text(wanted)) == PortMapping::parse_list(&text(shown))
                 }
                 // An empty command line differs from the default one.
                 ("boot.cmdline", _) => false,

@@ -54,6 +54,11 @@ const PLACEMENT: Setting = Setting {
     role: Operator,
     ..Setting::BASE
 };
+const NETWORK: Setting = Setting {
+    group: "Network",
+    level: 5,
+    ..Setting::BASE
+};
 const LIMITS: Setting = Setting {
     group: "Limits",
     ..PLACEMENT
@@ -217,6 +222,17 @@ pub const VM: &[VmSetting] = &[
         help: "System UUID that the guest sees. By default, the VM's ID",
         kind: Text, ..DEVICES
     }, |vm| &mut vm.template.hardware.uuid),
+    VmSetting(Setting {
+        name: "address", option: "address", title: "LAN address",
+        help: "An IPv4 address of the hosts' LAN that leads to the VM's first NAT NIC, and follows it to any node",
+        kind: Text, ..NETWORK
+    }, |vm| &mut vm.details.address),
+    VmSetting(Setting {
+        name: "ports", option: "ports", title: "Published ports",
+        help: "Host ports that are forwarded to the VM's first NAT NIC, separated by commas: `[HOST:]PORT[-LAST][:GUEST-PORT][/udp]`. HOST is one address, `[::]` for IPv6, or `nodes` for every node",
+        kind: Text, role: Operator, ..NETWORK
+    }, |vm| &mut vm.details.ports),
+
     VmSetting(Setting {
         name: "failover", option: "failover", title: "Failover",
         help: "High availability (HA) policy: whether the VM restarts on another node if its node fails. Higher priorities, 0 to 255, restart first",

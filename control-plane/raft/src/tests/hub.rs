@@ -82,6 +82,7 @@ pub(super) fn entry(number: u64) -> Entry {
             bridge: format!("br{number}"),
             subnet: None,
             vlan: None,
+            nat: godwit_proto::cluster::NatOptions::default(),
         }),
     }
 }

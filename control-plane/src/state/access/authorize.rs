@@ -2,12 +2,12 @@
 
 use godwit_proto::cluster::AccessRole::{self, Admin, Operator};
 use godwit_proto::cluster::{
-    AccessCommand, BackupCommand, ClusterCommand, Command, Credential, Grant, Guest, GuestCommand,
-    GuestControl, GuestOptions, GuestTemplate, GuestTuning, Identity, ImageCommand, Labels,
-    MigrationCommand, Network, NetworkAttachment, NewGuest, NicFilter, NodeCommand, ObjectRef,
-    PublishedPort, RebalanceCommand, ReplicaChange, ResourceCommand, ResourceLimits,
-    RetentionChange, Roll, RollChange, RollCommand, RuleKind, SecurityGroupCommand, Task,
-    project_name,
+    AccessCommand, AddressRange, BackupCommand, ClusterCommand, Command, Credential, Grant, Guest,
+    GuestCommand, GuestControl, GuestDetails, GuestOptions, GuestTemplate, GuestTuning, Identity,
+    ImageCommand, Labels, MigrationCommand, Network, NetworkAttachment, NewGuest, NicFilter,
+    NodeCommand, ObjectRef, PublishedPort, RebalanceCommand, ReplicaChange, ResourceCommand,
+    ResourceLimits, RetentionChange, Roll, RollChange, RollCommand, RuleKind, SecurityGroupCommand,
+    Task, project_name,
 };
 use godwit_proto::firmware::Firmware;
 use godwit_proto::guest::Kernel;
@@ -233,9 +233,12 @@ impl Author<'_> {
                 | GuestControl::Resume
                 | GuestControl::Reboot
                 | GuestControl::Rename(_)
-                | GuestControl::Describe(_)
                 | GuestControl::Rescue(_)
                 | GuestControl::Protect(_) => operates(guest),
+                GuestControl::Describe(details) => {
+                    operates(guest)?;
+                    self.details(details, self.state.guest(*guest).map(|vm| &vm.details))
+                }
                 GuestControl::Change {
                     wanted,
                     use_reserve,
@@ -294,6 +297,7 @@ impl Author<'_> {
             "pinning a VM or setting its start priority",
         )?;
         self.ports(&new.labels, &new.options, &[])?;
+        self.details(&new.details, None)?;
         self.rules(&new.labels, &new.options, None)?;
         self.shared(
             limits.cpu_weight > ResourceLimits::DEFAULT_CPU_WEIGHT,
@@ -307,6 +311,21 @@ impl Author<'_> {
             ..vm.template.clone()
         });
         self.template(&new.template, given.as_ref().as_slice())
+    }
+
+    fn details(&self, wanted: &GuestDetails, known: Option<&GuestDetails>) -> Result<(), Refusal> {
+        let is_known = |port| known.is_some_and(|known| known.ports.contains(port));
+        self.shared(
+            !wanted.ports.iter().all(is_known),
+            "publishing a port of the host",
+        )?;
+        let is_new =
+            wanted.address.is_some() && wanted.address != known.and_then(|known| known.address);
+        let range = self.state.settings().address_range.parse::<AddressRange>();
+        self.shared(
+            is_new && range.unwrap_or_default().is_empty(),
+            "assigning a LAN address while the cluster has no address range",
+        )
     }
 
     fn ports(

@@ -56,7 +56,9 @@ impl State {
             AccessCommand::CreateProject { id, name, quota } => {
                 self.create_project(context, *id, name, *quota)
             }
-            AccessCommand::SetQuota(id, quota) => self.set_quota(context, *id, *quota),
+            AccessCommand::SetQuota(id, quota) => {
+                self.change_limits(context, *id, |project| project.quota = *quota)
+            }
             AccessCommand::DeleteProject(id) => self.delete_project(context, *id),
         }
     }

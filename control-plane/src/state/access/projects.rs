@@ -44,22 +44,23 @@ impl State {
                 id,
                 meta: new_meta(context, name),
                 quota,
+                address_limit: None,
             },
         )
     }
 
-    pub(super) fn set_quota(
+    pub(in crate::state) fn change_limits(
         &mut self,
         context: &Context<'_>,
         id: ProjectId,
-        quota: Quota,
+        change: impl FnOnce(&mut Project),
     ) -> Result<ObjectRef, Refusal> {
         let implicit = Project::implicit();
         let mut project = match self.table::<Project>().want(id) {
             Err(_) if id == implicit.id => implicit,
             found => found?.clone(),
         };
-        project.quota = quota;
+        change(&mut project);
         project.meta.revision = context.revision;
         project.meta.generation = project.meta.generation.next();
         let message = format!("changed the quota of project {}", project.meta.name);

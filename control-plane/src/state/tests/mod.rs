@@ -25,6 +25,7 @@ mod jobs;
 mod member_effects;
 mod migration_resize;
 pub(crate) mod moved_volumes;
+mod nat;
 mod offline_migration;
 mod operations;
 pub(crate) mod ownership;

@@ -128,7 +128,13 @@ fn invalid_security_groups_and_those_beyond_the_limits_are_rejected() {
     let most = vec![ssh(); limits::MAX_INBOUND_RULES];
     create(&mut teams, "red/web", Labels::none(), most).unwrap();
     let group = teams.named::<SecurityGroup>("red/web").clone();
-    let one = |traffic, source| vec![InboundRule { traffic, source }];
+    let one = |traffic, source| {
+        vec![InboundRule {
+            traffic,
+            source,
+            is_outbound: false,
+        }]
+    };
     let block = |length| TrafficSource::Block(Ipv4Addr::new(10, 0, 0, 1).into(), length);
     let spaced = labels(&[("a b", "c")]);
     for rules in [

@@ -94,6 +94,10 @@ impl Redact for Guest {
     fn redact(&mut self) {
         self.failure.redact();
         self.pending.redact();
+        // They name other VMs and the hosts' services.
+        if !self.network_warnings.is_empty() {
+            self.network_warnings = vec!["a published port, the LAN address or the limit of connections has a problem; ask an operator of the cluster".into()];
+        }
         self.disks
             .iter_mut()
             .for_each(|disk| disk.replication.redact());

@@ -116,6 +116,16 @@ impl<'a> Change<'a> {
             _ => self.commit_parts(api, asked, WHOLE, &parts).await?,
         };
         warnings::warn(api, &guest, &config.template).await;
+        // An edit that sets the ports to what they are changes nothing, but deserves the warning too.
+        let mut probe = config.clone();
+        probe.details.ports.extend(
+            guest
+                .published_ports()
+                .map(godwit_proto::cluster::PortMapping::from),
+        );
+        if (self.edit)(&mut probe).is_ok() && probe.details.ports == config.details.ports {
+            warnings::of_labeled_ports(api, &guest, &config);
+        }
         Ok(respond(api, StatusCode::OK, applied, parts.contains(&Part::Policy)).await)
     }
 
@@ -168,6 +178,13 @@ impl<'a> Change<'a> {
 
     /// The settings of `guest` after the change.
     fn config(self, guest: &Guest) -> Result<GuestConfig, CodedError> {
+        // A value that equals the rescue system's looks like no change, and would be lost with it.
+        if let Some(rescue) = &guest.controls.rescue {
+            let mut own = GuestConfig::with(guest, &rescue.original);
+            if (self.edit)(&mut own).is_ok() && own.template != rescue.original {
+                check_not_in_rescue(guest).map_err(|refusal| refusal.to_coded_error())?;
+            }
+        }
         let before = GuestConfig::of(guest);
         let mut config = before.clone();
         (self.edit)(&mut config)?;
@@ -178,13 +195,6 @@ impl<'a> Change<'a> {
         // The default would silently be used instead of an invalid grace period.
         if let Some(seconds) = config.labels.value(grace::LABEL)
             && before.labels.value(grace::LABEL) != Some(seconds)
-        // A value that equals the rescue system's looks like no change, and would be lost with it.
-        if let Some(rescue) = &guest.controls.rescue {
-            let mut own = GuestConfig::with(guest, &rescue.original);
-            if (self.edit)(&mut own).is_ok() && own.template != rescue.original {
-                check_not_in_rescue(guest).map_err(|refusal| refusal.to_coded_error())?;
-            }
-        }
         {
             grace::parse(seconds)?;
         }
@@ -270,6 +280,9 @@ async fn check_on_nodes(api: &Api, guest: &Guest, config: &GuestConfig) -> Resul
             ..CreateGuest::new("")
         };
         placing::boot(api, &request).await?;
+    }
+    if config.details.address != guest.details.address {
+        placing::address_is_free(api, config.details.address).await?;
     }
     if config.failover != guest.failover {
         replicas::check_failover(api, &guest.id.to_string(), config.failover.into()).await?;

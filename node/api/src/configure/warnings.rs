@@ -11,6 +11,15 @@ use crate::edit::has_device;
 use crate::placing::could_start;
 use crate::service::Api;
 
+/// The setting `ports` does not replace the ports that have a label.
+pub(super) fn of_labeled_ports(api: &Api, guest: &Guest, wanted: &GuestConfig) {
+    let labels = guest.published_ports().map(|port| port.label().0);
+    let kept = Vec::from_iter(labels.filter(|key| wanted.labels.value(key).is_some()));
+    if !kept.is_empty() {
+        api.access.warn(format!("further ports stay published, by these labels: {}; remove a label to withdraw its port", kept.join(", ")));
+    }
+}
+
 /// Adds the warnings to the response. `guest` is the VM before its change to `wanted`.
 pub(super) async fn warn(api: &Api, guest: &Guest, wanted: &GuestTemplate) {
     let (name, before) = (&guest.meta.name, GuestConfig::of(guest).template);

@@ -227,7 +227,7 @@ impl Planner<'_> {
         };
         remove_identity(vm);
         self.warnings.push(format!(
-            "the VM gets a new UUID and new MAC addresses, and publishes no ports, because {reason}"
+            "the VM gets a new UUID and new MAC addresses, and has no LAN address and publishes no ports, because {reason}"
         ));
         false
     }

@@ -6,7 +6,7 @@ use godwit_proto::codes::CodedError;
 use godwit_proto::id::GuestId;
 
 use crate::access::Scoped;
-use crate::definition::{security_groups, without_volumes};
+use crate::definition::{LAN_SETTINGS, security_groups, without_volumes};
 
 /// A setting that a VM can do without. A NIC is given by its index.
 enum Setting {
@@ -15,6 +15,8 @@ enum Setting {
     AntiSpoofing(usize),
     HostIsolation(usize),
     Label(String),
+    /// One of [`LAN_SETTINGS`].
+    Lan(&'static str),
     Failover,
     FailoverPriority,
     Standby,
@@ -103,6 +105,8 @@ fn build(
     }
     let new = without_volumes(state, &request, id)
         .map_err(|error| ("it is in use or unavailable", error))?;
+    let usable = state.check_lan_access(&state.preview(&new));
+    usable.map_err(|refusal| ("it is in use or unavailable", refusal.to_coded_error()))?;
     match state.authorize_copy(&state.access.grants, &new, original) {
         Ok(()) => Ok(new),
         Err(refusal) => Err((
@@ -132,6 +136,7 @@ impl Setting {
             Self::CpuWeight,
         ];
         nics.chain(vm.labels.keys().cloned().map(Self::Label))
+            .chain(LAN_SETTINGS.map(Self::Lan))
             .chain(others)
             .collect()
     }
@@ -144,6 +149,7 @@ impl Setting {
             Self::AntiSpoofing(nic) => vm.networks[*nic].anti_spoofing = None,
             Self::HostIsolation(nic) => vm.networks[*nic].host_isolation = None,
             Self::Label(key) => drop(vm.labels.remove(key)),
+            Self::Lan(name) => drop(vm.settings.0.0.remove(*name)),
             Self::Failover => vm.failover = Failover::Never,
             Self::FailoverPriority => {
                 if let Failover::Restart { priority } = &mut vm.failover {
@@ -168,6 +174,7 @@ impl Setting {
                 Some(port) => format!("published port {}:{}", port.host_port, port.guest_port),
                 None => format!("label {key}={}", vm.labels[key]),
             },
+            Self::Lan(name) => format!("the setting {name}"),
             Self::Failover => "the failover policy".into(),
             Self::FailoverPriority => "the failover priority".into(),
             Self::Standby => "the standby".into(),

@@ -137,6 +137,12 @@ pub(in super::super) async fn create(
     let asked = requester.request(&request);
     if api.look(|state| asked.done(CREATE, state))?.is_none() {
         placing::boot(&api, &request).await?;
+        let address = request
+            .settings
+            .0
+            .get("address")
+            .and_then(|text| text.as_str()?.parse().ok());
+        placing::address_is_free(&api, address).await?;
         replicas::check_new_guest(&api, &request, false).await?;
     }
     let id = GuestId::from_bytes(random::id()?);

@@ -23,7 +23,7 @@ mod image_pulls;
 pub(super) mod images;
 mod jobs;
 pub(super) mod migrations;
-mod network_settings;
+mod networks;
 pub(super) mod nodes;
 mod notifications;
 pub(super) mod operation_records;
@@ -70,7 +70,7 @@ pub(super) fn of_resources(routes: Routes) -> Routes {
         controls::routes,
         guest_access::routes,
         hardware::routes,
-        network_settings::routes,
+        networks::routes,
         upgrade::routes,
         host_report::routes,
         history::routes,

@@ -3,7 +3,7 @@
 use axum::http::StatusCode;
 use axum::response::Response;
 use godwit_proto::api::{self, CreateProject};
-use godwit_proto::cluster::{AccessCommand, Command, Project, Quota};
+use godwit_proto::cluster::{AccessCommand, Command, Project, Quota, ResourceCommand};
 use godwit_proto::codes::CodedError;
 use godwit_proto::codes::ErrorCode::{FeatureLevel, InUse, WrongState};
 use godwit_proto::id::ProjectId;
@@ -34,6 +34,8 @@ impl Collection for Project {
             created: self.meta.created.into(),
             quota: self.quota,
             used: state.used_by(&self.meta.name),
+            address_limit: self.address_limit,
+            addresses_used: Some(state.addresses_used_by(&self.meta.name)).filter(|used| *used > 0),
         }
     }
 
@@ -79,6 +81,23 @@ pub(super) fn routes(routes: Routes) -> Routes {
         )
         .note("A limit that is omitted is removed. A limit below the current use stops nothing, but prevents growth.")
         .fails(&[FeatureLevel])
+        .put(
+            "/v1/projects/{project}/address-limit",
+            set_address_limit,
+            changes::<api::Project>("setAddressLimit", "Replaces a project's quota for LAN addresses."),
+        )
+        .fails(&[FeatureLevel])
+}
+
+async fn set_address_limit(
+    api: Api,
+    Update(name, asked, request): Update<api::SetAddressLimit>,
+) -> Result<Response, ApiError> {
+    api.change_object::<Project>(&asked, |state| {
+        let set = ResourceCommand::LimitAddresses(Project::find(state, &name)?.id, request.limit);
+        Ok(Decision::again(Command::Resource(set)))
+    })
+    .await
 }
 
 async fn create(

@@ -3,8 +3,7 @@
 use axum::http::StatusCode;
 use axum::response::Response;
 use godwit_control_plane::health;
-use godwit_network::{BRIDGE, Range};
-use godwit_proto::api::{self, CreateNetwork, CreateVolume, NewPool, PoolKind};
+use godwit_proto::api::{self, CreateVolume, NewPool, PoolKind};
 use godwit_proto::cluster::{
     Command, FeatureLevel, Network, Object, ObjectRef, Pool, ResourceCommand, Volume, VolumeContent,
 };
@@ -12,7 +11,7 @@ use godwit_proto::codes::CodedError;
 use godwit_proto::codes::ErrorCode::{
     self, ConfigInvalid, Disk, InUse, NodeNotReady, NotFound, PeerProtocol,
 };
-use godwit_proto::id::{NetworkId, PoolId, VolumeId};
+use godwit_proto::id::{PoolId, VolumeId};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -30,7 +29,7 @@ use crate::access::Scoped;
 use godwit_system::random;
 
 /// The name of the pool and of the network that a new cluster has.
-const GIVEN: &str = "default";
+pub(super) const GIVEN: &str = "default";
 
 impl Collection for Pool {
     fn view(&self, state: &Scoped<'_>) -> api::Pool {
@@ -144,10 +143,10 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .fails(&[InUse])
         .post(
             "/v1/networks",
-            create_network,
+            super::networks::create,
             creates::<api::Network>(
                 "createNetwork",
-                "Creates a network from a bridge on the nodes.",
+                "Creates a NAT network, or one from a bridge on the nodes.",
             ),
         )
         .note(
@@ -242,7 +241,7 @@ fn check_path_is_free(state: &Scoped<'_>, request: &NewPool) -> Result<(), Coded
 
 /// Deletes the pool or network that a new cluster was given, if `unused` finds that it gives way to the one that is asked
 /// for. Programs that were written for clusters without it may use its name.
-async fn make_way(
+pub(super) async fn make_way(
     api: &Api,
     asked: &ChangeRequest,
     unused: impl Fn(&Scoped<'_>) -> Option<ResourceCommand>,
@@ -424,47 +423,6 @@ async fn delete_volume(
             false => ResourceCommand::EraseVolume { id },
         };
         Ok(Decision::again(Command::Resource(delete)))
-    })
-    .await
-}
-
-async fn create_network(
-    api: Api,
-    requester: Requester,
-    _: NoQuery,
-    Json(request): Json<CreateNetwork>,
-) -> Result<Response, ApiError> {
-    api.access.concerns(None, &request.name);
-    let id = NetworkId::from_bytes(random::id()?);
-    let range = request
-        .subnet
-        .as_deref()
-        .map(str::parse::<Range>)
-        .transpose();
-    let range = range.map_err(|error| ApiError::invalid(error.to_string()))?;
-    if range.is_some() && request.bridge != BRIDGE {
-        return Err(ApiError::invalid("only a NAT network has a subnet"));
-    }
-    let asked = requester.request(&request);
-    make_way(&api, &asked, |state| {
-        let given = state.resolve::<Network>(GIVEN).ok()?;
-        let is_asked = request.name == GIVEN && request.bridge != BRIDGE;
-        let mut cards = state.guests().flat_map(|guest| &guest.template.networks);
-        let is_used = cards.any(|card| card.network == given.id);
-        let is_given = given.bridge == BRIDGE && !is_used;
-        (is_asked && is_given).then_some(ResourceCommand::DeleteNetwork { id: given.id })
-    })
-    .await?;
-    api.create_object::<Network>(&asked, |state| {
-        let range = range.unwrap_or_else(|| Range::of(state.networks()));
-        let create = ResourceCommand::CreateNetwork {
-            subnet: range.to_stored().filter(|_| request.bridge == BRIDGE),
-            vlan: request.vlan,
-            id,
-            name: request.name.clone(),
-            bridge: request.bridge.clone(),
-        };
-        Ok(Decision::again(Command::Resource(create)))
     })
     .await
 }

@@ -92,13 +92,13 @@ async fn set(
     Ok(written(&api, StatusCode::OK, applied.await?).await)
 }
 
-/// Responds with a warning for each rule whose source does not keep others out (FWL-10).
+/// Responds with a warning for each rule whose source does not keep others out, because no flows are tracked (FWL-10).
 async fn written(api: &Api, status: StatusCode, applied: Applied) -> Response {
     let warn = |state: &Scoped<'_>, group: &SecurityGroup| {
         for rule in group
             .rules
             .iter()
-            .filter(|rule| rule.source != TrafficSource::Any)
+            .filter(|rule| rule.source != TrafficSource::Any && !state.has_level_5())
         {
             let Traffic::Udp(first, last) = rule.traffic else {
                 continue;

@@ -158,7 +158,7 @@ async fn change(
         {
             if setting.role != Role::Member {
                 api.access.require(
-                    "changing a VM's placement or limits",
+                    "changing a VM's placement, limits or ports",
                     AccessRole::Operator,
                     None,
                 )?;

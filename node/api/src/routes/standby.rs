@@ -26,10 +26,10 @@ pub(crate) fn lost_connections(state: &State, guest: &Guest) -> Option<String> {
     let nics = guest.template.networks.iter();
     let mut networks = nics.filter_map(|nic| state.network(nic.network));
     let has_nat = networks.any(|network| network.bridge == godwit_network::BRIDGE);
-    (has_nat && guest.wants_standby()).then(|| {
+    (has_nat && guest.wants_standby() && guest.details.address.is_none()).then(|| {
         format!(
             "a takeover keeps the connections of VM {} to other VMs, but not those that use its node's address \
-             (outbound NAT, published ports, `vm ssh` and `vm forward`); use a bridged network for external clients",
+             (outbound NAT, published ports, `vm ssh` and `vm forward`); for external clients, give it a LAN address with --address, or use a bridged network",
             guest.meta.name
         )
     })

@@ -218,6 +218,7 @@ cluster admin    DELETE /v1/receivers/x
 cluster admin    DELETE /v1/nodes/b
 cluster admin    POST   /v1/projects {"name":"new"}
 cluster admin    PUT    /v1/projects/red/quota {"vms":9}
+cluster admin    PUT    /v1/projects/red/address-limit {"limit":9}
 cluster admin    DELETE /v1/projects/red
 "#;
 

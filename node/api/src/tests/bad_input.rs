@@ -209,7 +209,8 @@ POST /v1/guests/g/exec {"command": ["id"], "input": "YQ==", "timeout_seconds": 1
 PUT /v1/guests/g/password {"user": "root", "password": "p"}
 POST /v1/guests/g/ssh-keys {"user": "root", "keys": ["k"], "replace": true}
 POST /v1/guests/g/rescue {"volume": "v", "delete_volume": true, "firmware": "bios"}
-PUT /v1/networks/n {"bridge": "br1", "vlan": 7}
+PUT /v1/networks/n {"bridge": "br1", "vlan": 7, "mtu": 1500}
+PUT /v1/projects/p/address-limit {"limit": 1}
 PATCH /v1/receivers/r {"url": "https://a.test", "token": "t", "user": "u", "password": "p", "from": "a@a.test", "to": ["b@a.test"], "ca": "c"}
 PUT   /v1/guests/g/delete-protection {"enabled": true}
 PUT   /v1/nodes/a/labels {"labels": {"a": "b"}, "revision": 1}

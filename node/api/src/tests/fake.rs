@@ -118,6 +118,7 @@ impl Fake {
             bridge: "br0".into(),
             subnet: None,
             vlan: None,
+            nat: godwit_proto::cluster::NatOptions::default(),
         };
         apply(&mut state, Command::Resource(network), None).unwrap();
         for (number, name) in (0..).zip(names) {

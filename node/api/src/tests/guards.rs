@@ -89,7 +89,7 @@ async fn a_clone_without_a_group_and_a_rule_without_effect_get_a_warning() {
     for (rule, warns) in [
         ("udp:51820,from=vms", false),
         ("udp:60000-60255,from=vms", false),
-        ("udp:60000-60256,from=vms", true),
+        ("udp:60000-60256,from=vms", false),
         ("udp:60000-61000", false),
         ("udp:68,from=vms", true),
     ] {

@@ -81,7 +81,7 @@ fn view(
         address: state
             .network(card.network)
             .filter(|network| network.bridge == godwit_network::BRIDGE)
-            .and_then(|network| godwit_network::address(Range::of([network]), card.mac))
+            .and_then(|network| godwit_network::address(Range::of_network(network), card.mac))
             .map(|address| address.to_string()),
         slot: slot(&card.id),
         interface_name: devices
@@ -152,6 +152,7 @@ fn view(
         delete_protection: guest.controls.is_protected,
         pause_requested: guest.controls.is_paused,
         rebooting: guest.controls.is_rebooting,
+        network_warnings: godwit_control_plane::health::network_warnings(state, guest),
         rescue: guest.controls.rescue.is_some(),
         stop: stop(guest).filter(|_| state.has_level_4()),
         backup: guest.backups.as_ref().map(|backups| api::BackupStatus {

@@ -79,7 +79,8 @@ fn conditions(state: &State, node: &Node) -> Vec<api::NodeCondition> {
             | Fault::DiskStalled(id)
             | Fault::DiskErrors(id)
             | Fault::DiskRetries(id)
-            | Fault::BackupUnreadable(id) => Some(super::named_guest(state, id)),
+            | Fault::BackupUnreadable(id)
+            | Fault::VmNetwork(id, _) => Some(super::named_guest(state, id)),
             Fault::Cpu | Fault::Clock | Fault::Silent | Fault::DataDirectory => None,
         },
         message: health::describe(state, condition),

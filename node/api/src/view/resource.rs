@@ -95,8 +95,11 @@ pub(in super::super) fn network(state: &State, network: &Network) -> api::Networ
         created: network.meta.created.into(),
         bridge: network.bridge.clone(),
         subnet: (network.bridge == godwit_network::BRIDGE)
-            .then(|| godwit_network::Range::of([network]).to_string()),
+            .then(|| godwit_network::Range::of_network(network).to_string()),
         vlan: network.vlan,
+        separate: network.is_separate(),
+        private: network.nat.scope == godwit_proto::cluster::NatScope::Private,
+        mtu: network.nat.mtu,
         nodes: nodes(state, |node| node.networks.contains(&network.id)),
     }
 }

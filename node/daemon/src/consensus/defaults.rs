@@ -31,6 +31,7 @@ pub(crate) fn missing(state: &State, range: Range) -> Result<Vec<Command>, Coded
             bridge: BRIDGE.into(),
             subnet: range.to_stored(),
             vlan: None,
+            nat: godwit_proto::cluster::NatOptions::default(),
         });
     }
     Ok(commands.into_iter().map(Command::Resource).collect())

@@ -17,6 +17,7 @@ use tokio::task::JoinSet;
 
 use crate::host::clock::boot_time;
 use crate::host::poll::next_poll;
+use crate::network::nat_activation::NatActivation;
 use crate::node::Node;
 use crate::vms::processes::Guests;
 
@@ -25,10 +26,15 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const REPORT_MEMORY: Duration = Duration::from_secs(60);
 /// The number of samples within which a working cluster commits a report.
 const COMMIT_SAMPLES: u64 = 5;
-const MAX_DETAIL_BYTES: usize = 200;
+const MAX_DETAIL_BYTES: usize = 400;
 
 /// Runs as long as the daemon. No probe blocks this task.
-pub(crate) async fn run(node: Arc<Node>, peers: Peers, guests: Arc<Guests>) {
+pub(crate) async fn run(
+    node: Arc<Node>,
+    peers: Peers,
+    guests: Arc<Guests>,
+    nat: Arc<NatActivation>,
+) {
     let mut pools = pools::PoolProbes::new(guests.program.path.clone());
     let mut networks = networks::NetworkProbes::default();
     let mut links = links::LinkProbes::default();
@@ -47,6 +53,8 @@ pub(crate) async fn run(node: Arc<Node>, peers: Peers, guests: Arc<Guests>) {
         let mut sample = Faults::new();
         pools.sample(&node, &mut sample);
         networks.sample(&node, &mut sample).await;
+        node.log
+            .with_state(|state| nat.faults.sample(state, node.id, &mut sample));
         links.sample(&node, &peers, &mut sample);
         clock.sample(&node, &mut sample);
         let with_errors = node.log.with_state(|state| {
@@ -76,10 +84,8 @@ pub(crate) async fn run(node: Arc<Node>, peers: Peers, guests: Arc<Guests>) {
         let unlogged = unlogged.filter(|_| unlogged_samples > COMMIT_SAMPLES);
         node.log.sample_commits(unlogged.is_some());
         node.unlogged_fault.send_replace(unlogged.cloned());
-        let known = committed
-            .iter()
-            .map(|one| &one.fault)
-            .filter(|fault| **fault != Fault::Silent);
+        let known = committed.iter().filter(|one| one.fault != Fault::Silent);
+        let known = known.map(|one| identity((&one.fault, &one.detail)));
         if let Some(Ok(result)) = report.try_join_next() {
             reported = result;
         }
@@ -88,13 +94,18 @@ pub(crate) async fn run(node: Arc<Node>, peers: Peers, guests: Arc<Guests>) {
             .as_ref()
             .filter(|(_, at)| boot_time() < *at + REPORT_MEMORY)
         {
-            Some((last, _)) => faults.keys().eq(last.keys()),
-            None => faults.keys().eq(known),
+            Some((last, _)) => faults.iter().map(identity).eq(last.iter().map(identity)),
+            None => faults.iter().map(identity).eq(known),
         };
         if !is_known && report.is_empty() {
             report.spawn(commit(node.clone(), faults));
         }
     }
+}
+
+/// What of a condition is worth another log entry when it changes.
+fn identity<'a>((fault, detail): (&Fault, &'a String)) -> (Fault, Option<&'a String>) {
+    (*fault, fault.has_exact_detail().then_some(detail))
 }
 
 /// Returns what the log has now, and since when.
@@ -114,7 +125,8 @@ fn has_subject(state: &State, fault: Fault) -> bool {
         | Fault::DiskStalled(id)
         | Fault::DiskErrors(id)
         | Fault::DiskRetries(id)
-        | Fault::BackupUnreadable(id) => state.guest(id).is_some(),
+        | Fault::BackupUnreadable(id)
+        | Fault::VmNetwork(id, _) => state.guest(id).is_some(),
         Fault::Cpu | Fault::Clock | Fault::Silent | Fault::DataDirectory => true,
     }
 }

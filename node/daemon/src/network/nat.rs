@@ -4,30 +4,30 @@
 //! A node has the bridge only while it has a use for it. [`NatActivation`] is how a guest that comes waits for it.
 
 use std::collections::{BTreeSet, HashMap};
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use godwit_control_plane::state::State;
 use godwit_network::mesh::Places;
-use godwit_network::tunnel::WIREGUARD_PORT;
 use godwit_network::{
-    BRIDGE, Config, FirewallWatch, Lease, Leases, NatNetwork, NetworkError, Protocol, Publish,
-    Range, Servers, address,
+    BRIDGE, Config, FirewallWatch, Impairment, NatNetwork, NetworkError, Range, Servers, address,
 };
-use godwit_peers::peers::Resolver;
-use godwit_proto::cluster::{Guest, Network, Owner, project_name};
+use godwit_peers::peers::Peers;
+use godwit_proto::cluster::{Guest, Network};
 use godwit_proto::codes::CodedError;
-use godwit_proto::id::{ClusterId, NodeId};
+use godwit_proto::id::ClusterId;
 use godwit_raft::Replica;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
 
+use super::connection_limit::{self, Limited};
+use super::names::GuestNames;
+use super::ports::NodePorts;
 use crate::network::mesh::Forwarding;
 use crate::network::nat_activation::NatActivation;
-use crate::network::policies::{has_projects, project_of};
-use crate::vms::processes::net;
+use crate::vms::processes::{Guests, net};
 
 /// How often to look whether the node needs the network.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -45,18 +45,24 @@ pub(crate) async fn run(
     replica: Replica,
     mesh: Arc<Forwarding>,
     presence: Arc<NatActivation>,
-    resolver: Resolver,
+    peers: Peers,
+    guests: Arc<Guests>,
 ) {
     mesh.adopt().await;
     let mut nat = Nat {
         config: Config::new(cluster.to_string()),
-        leases: Arc::new(GuestLeases(replica.clone())),
+        leases: Arc::new(GuestNames::new(
+            replica.clone(),
+            peers.clone(),
+            guests.clone(),
+        )),
+        replica: replica.clone(),
         mesh,
         presence,
         network: None,
         servers: None,
         ports: None,
-        had_port_conflict: false,
+        limited: None,
         firewall: None,
         told: BTreeSet::new(),
     };
@@ -66,8 +72,8 @@ pub(crate) async fn run(
     if !may_exist {
         nat.leave().await;
     }
-    let mut last_use = Instant::now();
-    let mut places = nat.mesh.places();
+    let (mut last_use, mut last_count) = (Instant::now(), Instant::now());
+    let (mut places, mut last_repair) = (nat.mesh.places(), Instant::now());
     loop {
         tokio::select! {
             _ = timeout(LOOK_EVERY, nat.presence.called()) => {}
@@ -77,18 +83,19 @@ pub(crate) async fn run(
         let exists = replica.with_state(|state| state.networks().any(is_nat));
         places = nat.mesh.places();
         let is_awaited = nat.presence.is_awaited();
-        let is_used = exists && (is_awaited || places.has_use());
+        let is_host = replica.with_state(|state| {
+            places
+                .here()
+                .iter()
+                .any(|node| state.check_not_witness(*node).is_ok())
+        });
+        let is_used = exists && (is_awaited || is_host && places.has_use());
         if is_used {
             last_use = now;
         }
-        if places.range() != nat.config.range {
-            // No VM uses a network whose subnet changes, and the next check replaces the bridge's addresses.
-            (nat.config.range, nat.servers) = (places.range(), None);
-            next_check = None;
-        }
-        if places.own_address() != nat.config.own_address {
-            nat.config.own_address = places.own_address();
-            next_check = None;
+        let config = places.config(cluster.to_string());
+        if config != nat.config {
+            (nat.config, next_check) = (config, None);
         }
         if nat
             .firewall
@@ -98,6 +105,13 @@ pub(crate) async fn run(
             // A saved ruleset may have brought back an old copy of the table, so its presence proves nothing.
             nat.forget_table();
             next_check = None;
+        }
+        // An uplink that was created again has lost its settings, and the interfaces of the LAN addresses.
+        if now >= last_repair + 3 * LOOK_EVERY
+            && nat.network.is_some()
+            && nat.presence.faults.lacks_link(&places.lan_addresses())
+        {
+            (last_repair, next_check) = (now, None);
         }
         let is_due = next_check.is_none_or(|next| now >= next);
         let stays = may_exist && now.duration_since(last_use) < LINGER;
@@ -127,8 +141,14 @@ pub(crate) async fn run(
         }
         // Until it is known where guests are, the ports stay as an earlier daemon left them.
         if nat.network.is_some() && !places.here().is_empty() {
-            let ports = replica.with_state(|state| ports(state, places.here(), &resolver));
+            let ports = replica
+                .with_state(|state| NodePorts::of(state, places.here(), peers.resolver(), &guests));
             nat.publish(ports).await;
+            // Counting can take a while, which a VM that starts should not wait for.
+            if !is_awaited || now >= last_count + 5 * LOOK_EVERY {
+                last_count = now;
+                nat.limit_connections().await;
+            }
         }
     }
 }
@@ -147,16 +167,17 @@ async fn takeover(mut placement: watch::Receiver<Arc<Places>>, before: &Places) 
 /// The network on this node.
 struct Nat {
     config: Config,
-    leases: Arc<GuestLeases>,
+    leases: Arc<GuestNames>,
+    replica: Replica,
     mesh: Arc<Forwarding>,
     presence: Arc<NatActivation>,
     /// The network as it was found last, if it is up.
     network: Option<Arc<NatNetwork>>,
     servers: Option<Servers>,
     /// The ports of this node that lead to guests, if that is known.
-    ports: Option<Ports>,
-    /// Whether a port was ever left out. Each check then probes again, since the host's service may stop and return.
-    had_port_conflict: bool,
+    ports: Option<NodePorts>,
+    /// The VMs whose new connections the firewall drops, if that is known.
+    limited: Option<Limited>,
     /// Without it, a firewall reload is noticed only by the periodic check.
     firewall: Option<FirewallWatch>,
     /// Messages that are in the log already.
@@ -176,6 +197,7 @@ impl Nat {
             Ok(Ok(network)) => Arc::new(network),
             Ok(Err(error)) => {
                 self.servers = None;
+                self.presence.faults.set_unavailable(Some(&error));
                 return self.lack(error.coded());
             }
             Err(error) => return self.tell(format!("cannot check the NAT network: {error}")),
@@ -183,9 +205,8 @@ impl Nat {
         if network.has_new_table() {
             self.forget_table();
         }
-        if self.had_port_conflict {
-            self.ports = None;
-        }
+        // The host's services and addresses come and go.
+        self.ports.take_if(|ports| !ports.is_empty());
         let is_served = |servers: &Servers| network.is_served_by(servers);
         if !self.servers.as_ref().is_some_and(is_served) {
             // The old ones have the ports until they are dropped.
@@ -194,18 +215,46 @@ impl Nat {
         }
         self.mesh.plug(network.router()).await;
         let failures = self.servers.iter().flat_map(Servers::failures);
-        let failures: Vec<String> = failures.map(ToString::to_string).collect();
-        for text in network.warnings().iter().cloned().chain(failures) {
-            self.tell(text);
+        let failures = Vec::from_iter(failures.map(|error| Impairment {
+            range: None,
+            is_down: false,
+            text: error.coded().to_string(),
+        }));
+        let impairments = [network.impairments(), &failures].concat();
+        for text in network
+            .warnings()
+            .iter()
+            .chain(impairments.iter().map(|one| &one.text))
+        {
+            self.tell(text.clone());
         }
+        self.presence.faults.set_impairments(impairments);
+        let separate = self.config.separate.iter().map(|one| one.range);
+        self.presence
+            .set_ranges(separate.chain([self.config.range]).collect());
         self.presence.came(network.can_isolate());
         self.network = Some(network);
     }
 
     /// Has the published ports and the VMs that have arrived written to the firewall table again.
     fn forget_table(&mut self) {
-        self.ports = None;
+        (self.ports, self.limited) = (None, None);
         self.presence.table_replaced();
+    }
+
+    async fn limit_connections(&mut self) {
+        let Some(network) = self.network.clone() else {
+            return;
+        };
+        match connection_limit::update(network, &self.replica, self.limited.as_ref()).await {
+            Ok(limited) => {
+                self.presence
+                    .faults
+                    .set_limited(limited.keys().copied().collect());
+                self.limited = Some(limited);
+            }
+            Err(error) => self.tell(format!("cannot limit the connections of VMs: {error}")),
+        }
     }
 
     /// Finds out whether this node can have the network when a guest needs it.
@@ -226,7 +275,7 @@ impl Nat {
     }
 
     /// Makes exactly these ports of this node lead to guests.
-    async fn publish(&mut self, ports: Ports) {
+    async fn publish(&mut self, ports: NodePorts) {
         let Some(network) = &self.network else {
             return;
         };
@@ -235,18 +284,15 @@ impl Nat {
         }
         let (network, wanted) = (network.clone(), ports.clone());
         match spawn_blocking(move || wanted.apply(&network)).await {
-            Ok(Ok(left_out)) => {
-                self.had_port_conflict |= !left_out.is_empty();
-                for port in left_out {
-                    let (protocol, number) = (port.protocol.name(), port.host_port);
-                    self.tell(format!(
-                        "{protocol} port {number} is already in use on this node and is not forwarded to VM {}",
-                        port.guest
-                    ));
-                }
+            Ok(Ok(faults)) => {
+                faults.values().for_each(|text| self.tell(text.clone()));
+                self.presence.faults.set_ports(faults);
                 self.ports = Some(ports);
             }
-            Ok(Err(error)) => self.tell(format!("cannot forward ports: {}", error.coded())),
+            Ok(Err(error)) => {
+                self.presence.faults.set_ports(ports.all_failed(&error));
+                self.tell(format!("cannot forward ports: {}", error.coded()));
+            }
             Err(error) => self.tell(format!("cannot forward ports: {error}")),
         }
     }
@@ -290,6 +336,7 @@ impl Nat {
         self.mesh.unplug().await;
         self.ports = None;
         self.firewall = None;
+        self.presence.faults.set_unavailable(None);
     }
 
     /// Logs each message once: the next check has the same to say.
@@ -304,122 +351,20 @@ fn is_nat(network: &Network) -> bool {
     network.bridge == BRIDGE
 }
 
-/// The addresses of the cluster's guests, from the state of this node.
-struct GuestLeases(Replica);
-
 /// The addresses of a guest's cards on the NAT network, with those of the cards.
 pub(crate) fn addresses(state: &State, guest: &Guest) -> Vec<([u8; 6], Ipv4Addr)> {
     let cards = guest.template.networks.iter();
     let cards = cards.filter_map(|card| {
         let network = state.network(card.network).filter(|found| is_nat(found))?;
-        Some((card.mac, address(Range::of(Some(network)), card.mac)?))
+        Some((card.mac, address(Range::of_network(network), card.mac)?))
     });
     cards.collect()
-}
-
-/// The ports of this node that lead to guests.
-#[derive(Clone, PartialEq, Eq)]
-struct Ports {
-    published: Vec<Publish>,
-    /// The addresses of the nodes, if a guest shares its port with their WireGuard tunnels.
-    peers: Option<BTreeSet<IpAddr>>,
-}
-
-impl Ports {
-    /// Returns the ports that are left out. It blocks.
-    fn apply(&self, network: &NatNetwork) -> Result<Vec<Publish>, NetworkError> {
-        if let Some(peers) = &self.peers {
-            network.set_tunnel_peers(peers)?;
-        }
-        network.publish(&self.published)
-    }
-}
-
-/// The published ports of the guests that these nodes run.
-fn ports(state: &State, here: &BTreeSet<NodeId>, resolver: &Resolver) -> Ports {
-    let is_here = |guest: &&Guest| match guest.ownership.owner {
-        Owner::Nobody => false,
-        Owner::Node { node, .. } => here.contains(&node),
-        Owner::Moving(handoff) => here.contains(&handoff.source),
-    };
-    // Of two VMs that publish one port, the older one gets it.
-    let mut guests: Vec<_> = state.guests().filter(is_here).collect();
-    guests.sort_by_key(|guest| guest.meta.created);
-    let ports = guests.into_iter().flat_map(|guest| ports_of(state, guest));
-    let published: Vec<_> = ports.collect();
-    let is_shared =
-        |port: &Publish| (port.protocol, port.host_port) == (Protocol::Udp, WIREGUARD_PORT);
-    let peers = (state.has_level_4() && published.iter().any(is_shared)).then(|| {
-        // A node whose name has never been resolved still has the forwarder.
-        let resolved = state
-            .nodes()
-            .flat_map(|node| resolver.last_result(&node.address));
-        resolved.map(|peer| peer.ip().to_canonical()).collect()
-    });
-    Ports { published, peers }
-}
-
-pub(crate) fn ports_of(state: &State, guest: &Guest) -> Vec<Publish> {
-    let address = addresses(state, guest).first().map(|(_, address)| *address);
-    let ports = guest.published_ports().filter_map(move |port| {
-        Some(Publish {
-            protocol: port.protocol,
-            host_port: port.host_port,
-            guest: address?.into(),
-            guest_port: port.guest_port,
-        })
-    });
-    ports.collect()
-}
-
-impl Leases for GuestLeases {
-    fn lease(&self, mac: [u8; 6]) -> Option<Lease> {
-        self.0.with_state(|state| {
-            state.guests().find_map(|guest| {
-                let has_card = guest.template.networks.iter().any(|card| card.mac == mac);
-                let cards = has_card.then(|| addresses(state, guest))?;
-                let (_, address) = cards.into_iter().find(|(card, _)| *card == mac)?;
-                Some(Lease {
-                    address,
-                    hostname: guest.meta.name.clone(),
-                })
-            })
-        })
-    }
-
-    fn resolve(&self, name: &str, asker: IpAddr) -> Vec<IpAddr> {
-        self.0.with_state(|state| {
-            let guest = state
-                .guest_named(name)
-                .filter(|guest| project_at(state, asker) == Some(project_of(guest)));
-            let cards = guest.map(|guest| addresses(state, guest));
-            let cards = cards.unwrap_or_default().into_iter();
-            cards.map(|(_, address)| address.into()).collect()
-        })
-    }
-}
-
-/// The project whose names the sender with this address may resolve.
-fn project_at(state: &State, sender: IpAddr) -> Option<&str> {
-    if matches!(sender, IpAddr::V6(address) if address.is_unicast_link_local()) {
-        // Any VM can have such an address.
-        return (!has_projects(state)).then_some(project_name::DEFAULT);
-    }
-    let owner = Range::of(state.networks()).owner(sender);
-    let mut projects = state
-        .guests()
-        .filter(|guest| project_of(guest) != project_name::DEFAULT);
-    let found = projects.find(|guest| {
-        addresses(state, guest)
-            .iter()
-            .any(|(_, address)| Some(*address) == owner)
-    });
-    Some(found.map_or(project_name::DEFAULT, project_of))
 }
 
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt;
+    use godwit_proto::id::NodeId;
 
     use super::*;
 

@@ -11,6 +11,7 @@ use godwit_proto::id::GuestId;
 use tokio::sync::Notify;
 
 use super::address_owners::AppliedOwners;
+use super::faults::NatFaults;
 use crate::threads::locked;
 
 /// How long a guest waits for the network.
@@ -29,6 +30,7 @@ pub(crate) struct NatActivation {
     table_changed: Notify,
     last_passed_check: Mutex<Option<(Range, Instant)>>,
     pub(super) owners: AppliedOwners,
+    pub(crate) faults: NatFaults,
 }
 
 #[derive(Default)]
@@ -36,6 +38,8 @@ struct Known {
     is_here: bool,
     can_come: bool,
     can_isolate: bool,
+    /// See [`NatActivation::set_ranges`].
+    ranges: Option<BTreeSet<Range>>,
     /// Counts how often the firewall table has lost its content.
     table_generation: u64,
     /// The NICs whose connections that table keeps if they migrate here.
@@ -73,6 +77,7 @@ impl NatActivation {
         nets: &[MachineNet],
     ) -> Result<NatGuard, CodedError> {
         let guard = self.wait_for(nets)?;
+        self.wait_for_subnets(nets)?;
         let mut on_nat = nets.iter().filter(|net| net.bridge == BRIDGE);
         if on_nat.all(|net| self.owners.wait(guest, net.mac, PATIENCE)) {
             return Ok(guard);
@@ -80,6 +85,35 @@ impl NatActivation {
         let text = "this node's forwarder may still take the NIC's address for another VM's";
         Err(CodedError::new(ErrorCode::Tap, text)
             .with_fix("try again; see the node's log for details"))
+    }
+
+    /// A network that was just created reaches the bridge a moment later.
+    fn wait_for_subnets(&self, nets: &[MachineNet]) -> Result<(), CodedError> {
+        let on_nat = nets.iter().filter(|net| net.bridge == BRIDGE);
+        for range in on_nat.map(|net| Range::from_stored(net.subnet.as_deref())) {
+            let waited = self
+                .changed
+                .wait_timeout_while(self.known(), PATIENCE, |known| {
+                    known
+                        .ranges
+                        .as_ref()
+                        .is_some_and(|all| !all.contains(&range))
+                });
+            let has_timed_out = waited.unwrap_or_else(PoisonError::into_inner).1.timed_out();
+            let late = has_timed_out.then(|| {
+                format!("timed out waiting for the subnet {range} to come up on this node")
+            });
+            if let Some(cause) = self.faults.why_down(range).or(late) {
+                let fix = "use another node, or a network with another subnet";
+                return Err(CodedError::new(ErrorCode::Tap, cause).with_fix(fix));
+            }
+        }
+        Ok(())
+    }
+
+    /// The subnets that the last check has brought up, or found to be impossible.
+    pub(super) fn set_ranges(&self, ranges: BTreeSet<Range>) {
+        self.known().ranges = Some(ranges);
     }
 
     /// Blocks until the firewall is ready for a VM that migrates here. It would take the VM's connections for new ones.
@@ -182,7 +216,9 @@ impl NatActivation {
     /// Checks whether this host can have the network. Blocks.
     pub(crate) fn check_host(&self, config: &Config) -> Result<(), CodedError> {
         self.unless_just_passed(config.range, || {
-            NatNetwork::check(config).map_err(|error| error.coded())
+            let checked = NatNetwork::check(config);
+            self.faults.set_unavailable(checked.as_ref().err());
+            checked.map_err(|error| error.coded())
         })
     }
 

@@ -1,37 +1,52 @@
 //! What the cluster's state means for the taps of some VMs (`docs/spec/firewall.md`).
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use godwit_control_plane::state::State;
-use godwit_network::tap_filter::{Isolation, Policy, Rules, Source, Subnet};
+use godwit_network::tap_filter::{Isolation, Policy, Rules, Separation, Source, Subnet, Tracking};
 use godwit_network::{BRIDGE, Range};
 use godwit_proto::cluster::{
-    Guest, Labels, MachineNet, SecurityGroup, TrafficSource, project_name,
+    Guest, Labels, MachineNet, NatScope, Network, SecurityGroup, Traffic, TrafficSource,
+    project_name,
 };
-use godwit_proto::id::{GuestId, SecurityGroupId};
+use godwit_proto::id::{Epoch, GuestId, SecurityGroupId};
 
 use super::nat::addresses;
+
+/// The inbound rules of a NIC, and its outbound ones if it has any.
+type Directions = (Arc<Rules>, Option<Arc<Rules>>);
 
 /// A copy of what matters, so that selectors are evaluated without the state's lock.
 #[derive(Default)]
 pub(crate) struct Policies {
     has_projects: bool,
     has_groups: bool,
-    /// The numbers of all NICs on the NAT network.
+    has_outbound_rules: bool,
+    /// An older version could not remove the filters that track flows.
+    can_track: bool,
+    /// The subnets, if any is separate.
+    scopes: BTreeMap<Range, NatScope>,
+    /// The subnets with running VMs, whose own filters cover the moment of their start. Another may be part of a host's LAN.
+    used: BTreeSet<Range>,
+    /// The numbers of all NICs on the shared NAT networks.
     taken: BTreeSet<u16>,
     projects: HashMap<String, Project>,
     groups: HashMap<SecurityGroupId, SecurityGroup>,
     /// The VMs that the state knows, with their groups.
     known: HashMap<GuestId, Vec<SecurityGroupId>>,
-    /// The rules of each combination of groups, on the NAT network or not.
-    rules: HashMap<(Vec<SecurityGroupId>, bool), Arc<Rules>>,
-    subnet: Option<Subnet>,
+    /// The epoch of each one's owner.
+    epochs: HashMap<GuestId, Epoch>,
+    /// The rules of each combination of groups, on a NAT subnet or on a bridge.
+    rules: HashMap<(Vec<SecurityGroupId>, Option<Range>), Directions>,
+    subnets: BTreeMap<Range, Subnet>,
 }
 
 #[derive(Default)]
 struct Project {
-    numbers: Arc<BTreeSet<u16>>,
+    /// The numbers of its NICs in each subnet.
+    numbers: BTreeMap<Range, Arc<BTreeSet<u16>>>,
     vms: Vec<(Labels, Vec<[u8; 6]>)>,
 }
 
@@ -49,11 +64,34 @@ pub(crate) fn project_of(guest: &Guest) -> &str {
 impl Policies {
     /// Prepares the policies of `guests`. All others count as unknown.
     pub(crate) fn new(state: &State, guests: impl IntoIterator<Item = GuestId>) -> Self {
+        let separate = state.networks().filter(|network| network.is_separate());
         let mut found = Self {
             has_projects: has_projects(state),
             has_groups: state.security_groups().next().is_some(),
+            has_outbound_rules: state.security_groups().any(has_outbound_rule),
+            can_track: state.has_level_5(),
+            scopes: separate
+                .map(|network| (Range::of_network(network), network.nat.scope))
+                .collect(),
             ..Self::default()
         };
+        let shared = Range::of(state.networks());
+        if !found.scopes.is_empty() {
+            found.scopes.insert(shared, NatScope::Shared);
+            let running = state
+                .guests()
+                .filter(|vm| vm.ownership.hosts().next().is_some());
+            let ids = BTreeSet::from_iter(
+                running
+                    .flat_map(|vm| &vm.template.networks)
+                    .map(|nic| nic.network),
+            );
+            let used = ids
+                .into_iter()
+                .filter_map(|id| state.network(id))
+                .filter(|network| network.is_separate());
+            found.used = used.map(Range::of_network).chain([shared]).collect();
+        }
         if !found.has_projects && !found.has_groups {
             return found;
         }
@@ -67,18 +105,30 @@ impl Policies {
                     .or_insert_with(|| group.clone());
             }
             found.projects.entry(project_of(guest).into()).or_default();
+            found.epochs.extend(
+                guest
+                    .ownership
+                    .runners()
+                    .next()
+                    .map(|(_, epoch)| (guest.id, epoch)),
+            );
         }
         for guest in state.guests() {
-            let nics = addresses(state, guest);
-            let numbers = nics
-                .iter()
-                .map(|(mac, _)| u16::from_be_bytes([mac[4], mac[5]]));
-            found.taken.extend(numbers.clone());
-            let Some(project) = found.projects.get_mut(project_of(guest)) else {
-                continue;
-            };
-            Arc::make_mut(&mut project.numbers).extend(numbers);
-            if !found.groups.is_empty() {
+            let mut project = found.projects.get_mut(project_of(guest));
+            for (_, address) in addresses(state, guest) {
+                let range = found
+                    .scopes
+                    .keys()
+                    .copied()
+                    .find(|range| range.contains(address))
+                    .unwrap_or(shared);
+                let number = (address.to_bits() & !range.mask().to_bits()) as u16;
+                found.taken.extend((range == shared).then_some(number));
+                if let Some(project) = &mut project {
+                    Arc::make_mut(project.numbers.entry(range).or_default()).insert(number);
+                }
+            }
+            if let Some(project) = project.filter(|_| !found.groups.is_empty()) {
                 let macs = guest.template.networks.iter().map(|nic| nic.mac);
                 project
                     .vms
@@ -88,69 +138,122 @@ impl Policies {
         found
     }
 
+    /// Whether the process of this epoch waits for a VM that has groups, as the target of a migration or as its standby.
+    pub(crate) fn awaits(&self, guest: GuestId, epoch: Epoch) -> bool {
+        self.epochs.get(&guest).is_some_and(|owned| *owned < epoch)
+    }
+
     /// The policy for a NIC of the VM with this ID and name. An unknown VM has no peers, and no rules if there are groups.
     pub(crate) fn of(&mut self, guest: GuestId, name: &str, net: &MachineNet) -> Policy {
-        let (project, is_nat) = (project_name::project(name), net.bridge == BRIDGE);
-        let isolation = if is_nat && project != project_name::DEFAULT {
-            let members = self
-                .projects
-                .get(project)
-                .map(|project| project.numbers.clone());
-            Isolation::Project(self.subnet(net), members.unwrap_or_default())
-        } else if is_nat && self.has_projects && net.filter.anti_spoofing {
-            Isolation::Unicast
-        } else {
-            Isolation::None
+        let project = project_name::project(name);
+        let range = (net.bridge == BRIDGE).then(|| Range::from_stored(net.subnet.as_deref()));
+        let subnet = range
+            .filter(|_| self.has_groups || project != project_name::DEFAULT)
+            .map(|range| (range, self.subnet(range, net)));
+        let isolation = match &subnet {
+            Some((range, subnet)) if project != project_name::DEFAULT => {
+                let members = self
+                    .projects
+                    .get(project)
+                    .and_then(|project| project.numbers.get(range));
+                Isolation::Project(subnet.clone(), members.cloned().unwrap_or_default())
+            }
+            _ if range.is_some() && self.has_projects && net.filter.anti_spoofing => {
+                Isolation::Unicast
+            }
+            _ => Isolation::None,
         };
         let rules = match self.known.get(&guest).cloned() {
-            None => self.has_groups.then(Arc::default),
+            None => self
+                .has_groups
+                .then(|| (Arc::default(), self.has_outbound_rules.then(Arc::default))),
             Some(groups) if groups.is_empty() => None,
             Some(groups) => {
-                let subnet = is_nat.then(|| self.subnet(net));
                 let rules = self
                     .rules
-                    .entry((groups, is_nat))
+                    .entry((groups, range))
                     .or_insert_with_key(|(ids, _)| {
-                        let groups = ids.iter().filter_map(|id| self.groups.get(id));
+                        let groups =
+                            Vec::from_iter(ids.iter().filter_map(|id| self.groups.get(id)));
                         let vms = self
                             .projects
                             .get(project)
                             .map(|project| project.vms.as_slice());
-                        Arc::new(resolve(groups, vms.unwrap_or_default(), subnet.as_ref()))
+                        resolve(&groups, vms.unwrap_or_default(), subnet.as_ref())
                     });
                 Some(rules.clone())
             }
         };
+        let (rules, outbound) = rules.unzip();
         Policy {
+            is_nat: range.is_some(),
+            separation: range
+                .and_then(|range| self.separation(range, net))
+                .map(Arc::new),
             isolation,
+            tracking: if self.can_track && rules.is_some() {
+                Tracking::On
+            } else {
+                Tracking::Off
+            },
             rules,
+            outbound: outbound.flatten(),
             vlan: net.vlan,
         }
     }
 
-    /// All NAT networks have the same subnet.
-    fn subnet(&mut self, net: &MachineNet) -> Subnet {
-        let range = Range::from_stored(net.subnet.as_deref());
-        self.subnet
-            .get_or_insert_with(|| Subnet::new(range, &self.taken))
-            .clone()
+    /// A separate network that the state lacks counts as private.
+    fn separation(&self, range: Range, net: &MachineNet) -> Option<Separation> {
+        let unknown = is_separate(net).then_some(NatScope::Private);
+        Some(Separation {
+            scope: self.scopes.get(&range).copied().or(unknown)?,
+            range,
+            others: self
+                .used
+                .iter()
+                .copied()
+                .filter(|other| *other != range)
+                .collect(),
+        })
+    }
+
+    fn subnet(&mut self, range: Range, net: &MachineNet) -> Subnet {
+        let subnet = self
+            .subnets
+            .entry(range)
+            .or_insert_with(|| match is_separate(net) {
+                true => Subnet::separate(range),
+                false => Subnet::new(range, &self.taken),
+            });
+        subnet.clone()
     }
 }
 
-fn resolve<'a>(
-    groups: impl Iterator<Item = &'a SecurityGroup>,
+fn is_separate(net: &MachineNet) -> bool {
+    let [one, two, address @ ..] = net.mac;
+    [one, two] == Network::SEPARATE_MAC_PREFIX
+        && Range::from_stored(net.subnet.as_deref()).contains(address.into())
+}
+
+fn has_outbound_rule(group: &SecurityGroup) -> bool {
+    group.rules.iter().any(|rule| rule.is_outbound)
+}
+
+/// `nat` is the NIC's subnet, unless it is bridged.
+fn resolve(
+    groups: &[&SecurityGroup],
     vms: &[(Labels, Vec<[u8; 6]>)],
-    subnet: Option<&Subnet>,
-) -> Rules {
+    nat: Option<&(Range, Subnet)>,
+) -> Directions {
     let mut selected = BTreeMap::<Vec<(&str, &str)>, Arc<[[u8; 6]]>>::new();
-    let mut rules = Rules::new();
-    for rule in groups.flat_map(|group| &group.rules) {
-        let source = match (&rule.source, subnet) {
+    let (mut inbound, mut outbound) = (Rules::new(), Rules::new());
+    for rule in groups.iter().flat_map(|group| &group.rules) {
+        let source = match (&rule.source, nat) {
             (TrafficSource::Any, _) => Source::Any,
             (TrafficSource::Block(address, length), _) => Source::Block(*address, *length),
-            (TrafficSource::Nodes, Some(subnet)) => Source::Nodes(subnet.clone()),
+            (TrafficSource::Nodes, Some((_, subnet))) => Source::Nodes(subnet.clone()),
             // It admits nobody, but still closes its UDP ports to others.
-            (TrafficSource::Nodes, None) => Source::Nics(Arc::default()),
+            (TrafficSource::Nodes | TrafficSource::Nobody, _) => Source::Nics(Arc::default()),
             (TrafficSource::Guests(selector), _) => {
                 let macs = selected
                     .entry(selector.iter().collect())
@@ -163,9 +266,27 @@ fn resolve<'a>(
                 Source::Nics(macs.clone())
             }
         };
+        let rules = if rule.is_outbound {
+            &mut outbound
+        } else {
+            &mut inbound
+        };
         rules.entry(source).or_default().insert(rule.traffic);
     }
-    rules
+    let is_restricted = !outbound.is_empty();
+    for (gateway, length) in nat.iter().flat_map(|(range, _)| {
+        [
+            (IpAddr::from(range.gateway()), 32),
+            (range.gateway6().into(), 128),
+        ]
+    }) {
+        let dns = [Traffic::Tcp(53, 53), Traffic::Udp(53, 53)];
+        outbound
+            .entry(Source::Block(gateway, length))
+            .or_default()
+            .extend(dns);
+    }
+    (Arc::new(inbound), is_restricted.then(|| Arc::new(outbound)))
 }
 
 #[cfg(test)]
@@ -176,7 +297,7 @@ mod tests {
     fn a_vm_that_the_replica_does_not_know_fails_closed() {
         let net = crate::fixtures::nic("net0", BRIDGE, godwit_network::mac(5));
         let (mut policies, id) = (Policies::default(), GuestId::from_bytes([1; 16]));
-        assert_eq!(policies.of(id, "web", &net), Policy::default());
+        assert!(!policies.of(id, "web", &net).restricts());
         let isolation = policies.of(id, "red/web", &net).isolation;
         assert!(matches!(isolation, Isolation::Project(_, members) if members.is_empty()));
         policies.has_groups = true;

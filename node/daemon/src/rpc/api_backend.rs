@@ -108,6 +108,16 @@ impl Cluster for ApiBackend {
         !net::has_bridge(bridge) || net::may_make_taps().is_err()
     }
 
+    fn address_user(&self, address: std::net::Ipv4Addr) -> BoxFuture<'_, Option<[u8; 6]>> {
+        let config = godwit_network::Config::new(self.0.jobs.cluster.to_string());
+        let probe = run_blocking(move || {
+            godwit_network::lan::other_users(&config, &[address])
+                .into_values()
+                .next()
+        });
+        Box::pin(async { probe.await.ok()? })
+    }
+
     fn has_quorum(&self) -> bool {
         let role = self.0.replica.role().borrow().clone();
         // A leader that is cut off still renews its own lease for a while.

@@ -199,19 +199,30 @@ impl VmHandlers {
         let huge = self.huge_page_bytes(guest).await;
         let used = self.guests.usage();
         let (_, usage) = used.into_iter().find(|(id, _)| *id == guest)?;
-        let ports = self
-            .replica
-            .with_state(|state| state.guest(guest).map(|guest| nat::ports_of(state, guest)));
-        let taken = ports.into_iter().flatten().filter(godwit_network::is_taken);
+        let ports = self.replica.with_state(|state| {
+            let vm = state
+                .guest(guest)
+                .filter(|vm| state.outward_nic(vm).is_some());
+            Vec::from_iter(
+                vm.into_iter()
+                    .flat_map(godwit_proto::cluster::Guest::port_mappings),
+            )
+        });
+        let port_conflicts = run_blocking(move || {
+            let taken = ports.into_iter().flat_map(|port| {
+                let first = godwit_network::taken(port).into_iter().take(8);
+                first.map(move |number| format!("{number}/{}", port.protocol.name()))
+            });
+            taken.collect()
+        });
+        let port_conflicts = port_conflicts.await.unwrap_or_default();
         Some(GuestUsage {
             // The resident size was measured earlier.
             huge_page_bytes: huge.map(|huge| huge.min(usage.resident_bytes)),
-            port_conflicts: taken
-                .map(|port| format!("{}/{}", port.host_port, port.protocol.name()))
-                .collect(),
+            port_conflicts,
             outdated: self.guests.outdated().contains(&guest),
             limits_error: self.guests.limits_error(guest),
-            addresses: self.guests.bridged_addresses()(guest),
+            addresses: self.guests.addresses_in_use()(guest),
             ..usage.into()
         })
     }
@@ -220,7 +231,7 @@ impl VmHandlers {
         let space = self.pools.measure().await;
         let used = self.guests.usage().into_iter();
         let outdated = self.guests.outdated();
-        let addresses = self.guests.bridged_addresses();
+        let addresses = self.guests.addresses_in_use();
         let usage_of = |guest, usage: Usage| GuestUsage {
             addresses: addresses(guest),
             outdated: outdated.contains(&guest),

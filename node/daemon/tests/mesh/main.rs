@@ -203,7 +203,7 @@ fn an_ipv6_connection_goes_on_at_a_host_without_a_way_out() {
     there.open();
     world.move_guest(web, 1);
     // The guest is told of its new router.
-    world.hosts[1].place.sh("ip link set eth0 mtu 1400");
+    world.hosts[1].config.mtu = 1400;
     world.hosts[1].open();
     world.guests[web].place.sh("cd /proc/sys/net/ipv6/conf/eth0
         for i in $(seq 100); do [ $(cat mtu) = 1400 ] && exit; sleep 0.1; done

@@ -9,7 +9,7 @@ use std::path::Path;
 use godwit_network::forwarder::{Files, Forwarder, Handover, LANES, Relay};
 use godwit_network::mesh::{Placed, Places};
 use godwit_network::tap_filter::{isolate_from_host, prevent_spoofing};
-use godwit_network::{Config, NatNetwork, Protocol, Publish, Range, address, mac, nodes, prefix6};
+use godwit_network::{Config, NatNetwork, Ports, Publish, Range, address, mac, nodes, prefix6};
 use godwit_proto::id::NodeId;
 use godwit_vmm::devices::virtio::net::make_port_queues;
 
@@ -24,7 +24,7 @@ pub(crate) struct Host {
     pub(crate) id: NodeId,
     pub(crate) place: Namespace,
     pub(crate) forwarder: Forwarder,
-    config: Config,
+    pub(crate) config: Config,
 }
 
 impl Host {
@@ -35,16 +35,22 @@ impl Host {
 
     /// Lets ports of the host, from 8080 on, lead to port 7 of these addresses of a guest.
     pub(crate) fn publish(&self, addresses: &[IpAddr]) {
-        let ports = (8080..).zip(addresses).map(|(host_port, guest)| Publish {
-            protocol: Protocol::Tcp,
-            host_port,
+        let ports = (8080..).zip(addresses).map(|(port, guest)| Publish {
+            ports: format!("{}{port}:7", if guest.is_ipv6() { "[::]:" } else { "" })
+                .parse()
+                .unwrap(),
             guest: *guest,
-            guest_port: 7,
         });
-        let ports: Vec<_> = ports.collect();
+        let ports = Ports {
+            served: ports.collect(),
+            migrated: Vec::new(),
+        };
         let network = self.open();
-        let publish = || network.publish(&ports).unwrap();
-        assert_eq!(self.place.run(publish), []);
+        assert!(
+            self.place
+                .run(|| network.publish(&ports).unwrap())
+                .is_empty()
+        );
     }
 
     /// Looks at the host again, as a daemon does from time to time.
@@ -247,6 +253,7 @@ impl World {
                 next,
                 is_next_standby: self.uses_standbys && next.is_some(),
                 left: homes.first().copied().filter(|_| !self.uses_standbys),
+                access: godwit_network::mesh::Access::default(),
                 homes,
             }
         });

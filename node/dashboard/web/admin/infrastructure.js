@@ -70,12 +70,14 @@ export const pools = panels({
   actions: [deletion('Only a pool without volumes can be deleted. Its retained copies can no longer be restored. A directory is kept, and so is a pool’s file that still has data.')],
 });
 
+const MTU = field('mtu', 'MTU', COUNT, { placeholder: '1500', hint: '1280 to 9216' });
 const NEW_NETWORK = {
   bridged: [
     field('bridge', 'Bridge', TEXT, { required: true, placeholder: 'br0', hint: 'VMs on this network run only on nodes that have this bridge' }),
     field('vlan', 'VLAN', COUNT, { hint: '1 to 4094, or empty for untagged traffic' }),
   ],
-  nat: [field('subnet', 'Subnet', TEXT, { placeholder: '10.86.0.0/16', hint: 'Leave empty for the default, or the subnet of the other NAT networks' })],
+  nat: [field('subnet', 'Subnet', TEXT, { placeholder: '10.90.0.0/24', hint: 'With its own subnet, it is separate from all other networks. Leave empty to share the default one, whose VMs can then reach it' }), MTU],
+  private: [field('subnet', 'Subnet', TEXT, { placeholder: '10.90.0.0/24', hint: 'Leave empty for a free one' }), MTU],
 };
 
 export const networks = panels({
@@ -84,30 +86,29 @@ export const networks = panels({
   noun: 'network',
   about: 'A network connects VMs to a host bridge or to the cluster’s NAT.',
   columns: {
-    Type: ({ subnet, vlan }) => (subnet ? `NAT, ${subnet}` : vlan ? `Bridged, VLAN ${vlan}` : 'Bridged'),
+    Type: ({ subnet, vlan, separate, mtu, private: isPrivate }) => (subnet ? `${isPrivate ? 'Private' : separate ? 'Separate NAT' : 'NAT'}, ${subnet}${mtu ? `, MTU ${mtu}` : ''}` : vlan ? `Bridged, VLAN ${vlan}` : 'Bridged'),
     Bridge: ({ bridge }) => bridge,
     Nodes: nodeNames,
   },
   mayChange: () => may('admin'),
   create: {
     initial: () => ({ kind: 'bridged' }),
-    fields: ({ kind }) => [field('kind', 'Type', oneOf(['bridged', 'Bridged'], ['nat', 'NAT'])), ...NEW_NETWORK[kind]],
-    request: ({ kind, ...body }) => (kind === 'nat' ? { ...body, bridge: NAT_BRIDGE } : body),
+    fields: ({ kind }) => [field('kind', 'Type', oneOf(['bridged', 'Bridged'], ['nat', 'NAT'], ['private', 'Private (no route out)'])), ...NEW_NETWORK[kind]],
+    request: ({ kind, ...body }) => (kind === 'bridged' ? body : { ...body, bridge: NAT_BRIDGE, ...(kind === 'private' && { private: true }) }),
   },
   edit: {
-    when: ({ subnet }) => !subnet,
-    about: 'Its VMs must be stopped. They use the new bridge and VLAN from their next start.',
-    fields: () => NEW_NETWORK.bridged,
-    save: (path, changes, { bridge, vlan }) => send('PUT', path, { bridge, vlan, ...changes }),
+    about: 'VMs use the new settings from their next start. Those of a bridged network must be stopped first.',
+    fields: (_, { subnet }) => (subnet ? [MTU] : NEW_NETWORK.bridged),
+    save: (path, changes, { bridge, vlan, subnet }) => send('PUT', path, subnet ? { mtu: changes.mtu ?? 1500 } : { bridge, vlan, ...changes }),
   },
   actions: [deletion('Only a network without VMs can be deleted. The bridges on the hosts are kept.')],
 });
 
 const GROUP_FIELDS = [
   field('guests', 'VM labels', LABELS, { placeholder: 'role=web', hint: 'Without labels, the group applies to all VMs of its project, including running ones' }),
-  field('rules', 'Inbound rules', LIST, {
+  field('rules', 'Rules', LIST, {
     placeholder: 'tcp:443\ntcp:22,from=10.0.0.0/8\nicmp',
-    hint: 'One per line: PROTOCOL[:PORT[-PORT]][,from=SOURCE]. The protocol is tcp, udp, icmp or any. The source is an address, a block, VM labels, vms, nodes or any.',
+    hint: 'One per line: PROTOCOL[:PORT[-PORT]][,from=SOURCE]. The protocol is tcp, udp, icmp or any. The source is an address, a block, VM labels, vms, nodes or any. With to= instead of from=, a rule allows outbound traffic, and the VMs can send nothing else; any,to=none allows nothing.',
   }),
 ];
 
@@ -115,7 +116,7 @@ export const securityGroups = panels({
   collection: 'security-groups',
   title: 'Security groups',
   noun: 'security group',
-  about: 'A VM in any group accepts only the inbound traffic that one of its groups allows.',
+  about: 'A VM in any group accepts only the inbound traffic that one of its groups allows. With an outbound rule, the same holds for what it sends.',
   columns: {
     'Applies to': ({ guests }) => (Object.keys(guests).length ? labelTags(guests) : 'All VMs of its project'),
     Allows: ({ rules }) => (rules.length ? rules.map((rule) => h('div', { class: 'mono' }, rule)) : 'Nothing'),

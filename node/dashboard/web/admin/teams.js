@@ -30,8 +30,11 @@ export const projects = panels({
   create: { fields: () => QUOTA },
   edit: {
     about: 'A limit below the current use stops nothing, but prevents growth.',
-    fields: () => QUOTA,
-    save: (path, { quota }) => send('PUT', `${path}/quota`, quota),
+    fields: () => [...QUOTA, field('address_limit', 'LAN addresses', COUNT, NO_LIMIT)],
+    save: async (path, changes) => {
+      const limited = 'address_limit' in changes && await send('PUT', `${path}/address-limit`, { limit: changes.address_limit });
+      return changes.quota || !limited ? send('PUT', `${path}/quota`, changes.quota) : limited;
+    },
   },
   actions: [deletion('Only a project without VMs, volumes, images, security groups and members can be deleted. Its backups are kept.', ({ name }) => name !== DEFAULT_PROJECT)],
 });

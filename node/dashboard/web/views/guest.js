@@ -210,6 +210,7 @@ export default function guest([name, tab = 'placement']) {
             mayOperate(one) && powerButtons(one))),
         one.failure ? failed(one.failure, about(one)) : null,
         one.stall ? failed(one.stall, about(one)) : null,
+        one.network_warnings ? note(`Network: ${one.network_warnings.join('; ')}`, one) : null,
         used?.limits_error ? note(`Limits are not in effect: ${used.limits_error}`, one) : null,
         backupError(one),
         pendingNote(one),

@@ -19,6 +19,8 @@ const LEASE_TIME: Duration = Duration::from_secs(7 * 24 * 3600);
 pub(crate) struct Network {
     pub(crate) range: Range,
     pub(crate) mtu: u16,
+    /// A VM that is also on another network must not send its other traffic to a private one.
+    pub(crate) has_router: bool,
 }
 
 impl Network {
@@ -71,6 +73,7 @@ impl Network {
             (option::DOMAIN_SEARCH, search),
             (option::MTU, self.mtu.to_be_bytes().to_vec()),
         ];
+        options.retain(|(number, _)| self.has_router || *number != option::ROUTER);
         if !hostname.is_empty() {
             options.push((option::HOSTNAME, hostname.into()));
         }
@@ -112,6 +115,7 @@ mod tests {
     const OTHER: Ipv4Addr = Ipv4Addr::new(10, 86, 0, 6);
     const NONE: Ipv4Addr = Ipv4Addr::UNSPECIFIED;
     const NETWORK: Network = Network {
+        has_router: true,
         range: Range::DEFAULT,
         mtu: 1450,
     };

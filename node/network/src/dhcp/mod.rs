@@ -36,7 +36,7 @@ pub(crate) fn listen(bridge: &str) -> io::Result<UdpSocket> {
 }
 
 /// Answers requests until it is dropped.
-pub(crate) async fn serve(socket: UdpSocket, network: Network, leases: Arc<dyn Leases>) {
+pub(crate) async fn serve(socket: UdpSocket, networks: Vec<Network>, leases: Arc<dyn Leases>) {
     let mut buffer = [0; MAX_REQUEST];
     loop {
         let length = match socket.recv_from(&mut buffer).await {
@@ -53,7 +53,13 @@ pub(crate) async fn serve(socket: UdpSocket, network: Network, leases: Arc<dyn L
         let has_address = lease
             .as_ref()
             .is_some_and(|lease| lease.address == request.client);
-        let Some(answer) = network.answer(&request, lease) else {
+        let is_own = |network: &&Network| {
+            lease
+                .as_ref()
+                .is_some_and(|lease| network.range.contains(lease.address))
+        };
+        let network = networks.iter().find(is_own);
+        let Some(answer) = network.and_then(|network| network.answer(&request, lease)) else {
             continue;
         };
         // A client without an address cannot answer the kernel's question for its hardware address. The reply names

@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io::{self, Read};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs};
 use std::path::Path;
 use std::time::Duration;
 
@@ -45,8 +45,14 @@ fn servers_in(text: &str, own: &[IpAddr]) -> Vec<SocketAddr> {
         .filter_map(|line| {
             let mut words = line.split_whitespace();
             let is_server = words.next() == Some("nameserver");
-            let address: IpAddr = words.next().filter(|_| is_server)?.parse().ok()?;
-            (!own.contains(&address)).then(|| SocketAddr::new(address, PORT))
+            let text = words.next().filter(|_| is_server)?;
+            let address: IpAddr = text.split('%').next()?.parse().ok()?;
+            // The C library knows the interface after a link-local address, and looks up nothing for a numeric one.
+            (text, PORT)
+                .to_socket_addrs()
+                .ok()?
+                .next()
+                .filter(|_| !own.contains(&address))
         })
         .take(MAX_SERVERS)
         .collect();
@@ -64,6 +70,7 @@ pub(super) async fn ask(
     question: &Question<'_>,
     transport: Transport,
 ) -> Option<Vec<u8>> {
+    let mut declined = None;
     for server in servers {
         let asked = async {
             match transport {
@@ -72,13 +79,18 @@ pub(super) async fn ask(
             }
         };
         match timeout(PATIENCE, asked).await {
-            Ok(Ok(answer)) if question.is_answered_by(&answer) => return Some(answer),
+            Ok(Ok(answer)) if question.is_answered_by(&answer) => {
+                match Question::is_declined(&answer) {
+                    true => declined = Some(answer),
+                    false => return Some(answer),
+                }
+            }
             Ok(Ok(_)) => tracing::debug!(%server, "a resolver answers another question"),
             Ok(Err(error)) => tracing::debug!(%error, %server, "a resolver cannot be asked"),
             Err(_) => tracing::debug!(%server, "a resolver does not answer"),
         }
     }
-    None
+    declined
 }
 
 async fn ask_udp(server: SocketAddr, query: &[u8], question: &Question<'_>) -> io::Result<Vec<u8>> {

@@ -1,6 +1,6 @@
 //! DNS messages as bytes (RFC 1035, section 4), as far as the guests' names need them.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use godwit_proto::cluster::project_name;
 
@@ -21,6 +21,7 @@ const NOT_A_QUERY: u8 = 0xf8;
 const NAME_OF_QUESTION: [u8; 2] = [0xc0, HEADER as u8];
 
 const TYPE_A: u16 = 1;
+const TYPE_PTR: u16 = 12;
 const TYPE_AAAA: u16 = 28;
 const TYPE_ANY: u16 = 255;
 const CLASS_IN: u16 = 1;
@@ -33,6 +34,7 @@ pub(super) enum Code {
     Good = 0,
     Failed = 2,
     NoSuchName = 3,
+    Refused = 5,
 }
 
 /// A query with one question.
@@ -123,21 +125,67 @@ impl<'a> Question<'a> {
         }
     }
 
+    /// The address of a name in `in-addr.arpa` or `ip6.arpa`.
+    pub(super) fn reversed_address(&self) -> Option<IpAddr> {
+        if let Some(octets) = self.name.strip_suffix(".in-addr.arpa") {
+            let reversed: Ipv4Addr = octets.parse().ok()?;
+            return Some(Ipv4Addr::from_bits(reversed.to_bits().swap_bytes()).into());
+        }
+        let digits = self
+            .name
+            .strip_suffix(".ip6.arpa")
+            .filter(|text| text.len() == 63)?;
+        let digits = String::from_iter(digits.rsplit('.').filter(|digit| digit.len() == 1));
+        let bits = u128::from_str_radix(&digits, 16)
+            .ok()
+            .filter(|_| digits.len() == 32)?;
+        Some(Ipv6Addr::from_bits(bits).into())
+    }
+
+    pub(super) fn wants_ipv6(&self) -> bool {
+        matches!(self.kind, TYPE_AAAA | TYPE_ANY)
+    }
+
+    /// The name, and whether IPv6 is wanted, if this asks for the addresses of a host name.
+    pub(super) fn host_name(&self) -> Option<(&str, bool)> {
+        // The system's resolver would take a name that ends with a number for an address.
+        let is_name = self
+            .name
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
+            && self
+                .name
+                .rsplit('.')
+                .next()?
+                .starts_with(|first: char| first.is_ascii_alphabetic());
+        (is_name && matches!(self.kind, TYPE_A | TYPE_AAAA))
+            .then_some((&self.name, self.kind == TYPE_AAAA))
+    }
+
     /// The answer with those of the addresses that were asked for.
     pub(super) fn answer(&self, code: Code, addresses: &[IpAddr]) -> Vec<u8> {
+        let records = addresses.iter().map(|address| match address {
+            IpAddr::V4(address) => (TYPE_A, address.octets().to_vec()),
+            IpAddr::V6(address) => (TYPE_AAAA, address.octets().to_vec()),
+        });
+        self.answer_with(code, records.collect())
+    }
+
+    /// The answer to a reverse lookup.
+    pub(super) fn answer_name(&self, name: &str) -> Vec<u8> {
+        self.answer_with(Code::Good, vec![(TYPE_PTR, super::encoded(name))])
+    }
+
+    fn answer_with(&self, code: Code, records: Vec<(u16, Vec<u8>)>) -> Vec<u8> {
         let mut bytes = self.bytes.to_vec();
         let by_owner = match code {
-            Code::Failed => 0,
+            Code::Failed | Code::Refused => 0,
             _ => AUTHORITATIVE,
         };
         bytes[2] = ANSWER | by_owner | bytes[2] & RECURSION_WANTED;
         bytes[3] = RECURSION_OFFERED | code as u8;
         let mut count = 0_u16;
-        for address in addresses {
-            let (kind, data) = match address {
-                IpAddr::V4(address) => (TYPE_A, address.octets().to_vec()),
-                IpAddr::V6(address) => (TYPE_AAAA, address.octets().to_vec()),
-            };
+        for (kind, data) in records {
             // A guest has few addresses; more would need a longer message than every client takes.
             if (self.kind == kind || self.kind == TYPE_ANY) && count < 8 {
                 count += 1;
@@ -153,6 +201,13 @@ impl<'a> Question<'a> {
         // Neither authorities nor extensions.
         bytes[8..HEADER].fill(0);
         bytes
+    }
+
+    /// Whether a server has declined to answer, so that the next one should be asked.
+    pub(super) fn is_declined(answer: &[u8]) -> bool {
+        answer
+            .get(3)
+            .is_some_and(|flags| [Code::Failed as u8, Code::Refused as u8].contains(&(flags & 0xf)))
     }
 
     /// Whether this is an answer to the query, and not one to another that somebody made up.

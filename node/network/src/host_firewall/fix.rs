@@ -13,7 +13,7 @@ pub(super) fn command(table: &Table, chain: &str, flow: &Flow<'_>) -> String {
             .any(|rule| matches!(&rule.action, Action::Jump(name) if name.starts_with(start)))
     };
     let (bridge, protocol, ports) = match flow {
-        Flow::Bridged(bridge) | Flow::Outbound(bridge) | Flow::Services(bridge) => {
+        Flow::Bridged(bridge) | Flow::Outbound(bridge) | Flow::Services(bridge, _) => {
             (shell::word(bridge), "udp", "53,67".into())
         }
         Flow::Inbound(protocol, ports) if ports.start() == ports.end() => {
@@ -32,7 +32,7 @@ pub(super) fn command(table: &Table, chain: &str, flow: &Flow<'_>) -> String {
             Flow::Bridged(_) => {
                 format!("--add-interface={bridge} && firewall-cmd --permanent --add-forward")
             }
-            Flow::Outbound(_) | Flow::Services(_) => {
+            Flow::Outbound(_) | Flow::Services(..) => {
                 format!("--zone=trusted --add-interface={bridge}")
             }
             Flow::Inbound(..) => format!("--add-port={ports}/{protocol}"),
@@ -44,7 +44,7 @@ pub(super) fn command(table: &Table, chain: &str, flow: &Flow<'_>) -> String {
             Flow::Outbound(_) => {
                 format!("ufw route allow in on {bridge} && ufw route allow out on {bridge}")
             }
-            Flow::Services(_) => format!("ufw allow in on {bridge} to any port {list} proto udp"),
+            Flow::Services(..) => format!("ufw allow in on {bridge} to any port {list}"),
             Flow::Inbound(..) => format!("ufw allow {list}/{protocol}"),
         }
     } else if let Some(iptables) = table.iptables {
@@ -60,7 +60,13 @@ pub(super) fn command(table: &Table, chain: &str, flow: &Flow<'_>) -> String {
             Flow::Outbound(_) => ["-i", "-o"]
                 .map(|side| allow(format!("{side} {bridge}")))
                 .join(" && "),
-            Flow::Services(_) => allow(format!("-i {bridge} -p udp -m multiport --dports {list}")),
+            Flow::Services(..) => ["udp", "tcp"]
+                .map(|name| {
+                    allow(format!(
+                        "-i {bridge} -p {name} -m multiport --dports {list}"
+                    ))
+                })
+                .join(" && "),
             Flow::Inbound(..) => allow(format!("-p {protocol} --dport {list}")),
         }
     } else {
@@ -72,7 +78,9 @@ pub(super) fn command(table: &Table, chain: &str, flow: &Flow<'_>) -> String {
             Flow::Outbound(_) => ["iifname", "oifname"]
                 .map(|side| allow(format!("{side} {bridge}")))
                 .join(" && "),
-            Flow::Services(_) => allow(format!("iifname {bridge} udp dport '{{ {ports} }}'")),
+            Flow::Services(..) => allow(format!(
+                "iifname {bridge} meta l4proto '{{ tcp, udp }}' th dport '{{ {ports} }}'"
+            )),
             Flow::Inbound(..) => allow(format!("{protocol} dport {ports}")),
         }
     }

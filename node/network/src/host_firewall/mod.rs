@@ -46,8 +46,8 @@ enum Flow<'a> {
     Bridged(&'a str),
     /// From a NAT bridge to other networks.
     Outbound(&'a str),
-    /// From a NAT bridge to the host's DHCP and DNS servers.
-    Services(&'a str),
+    /// From a NAT bridge to the host's DHCP and DNS servers, over a protocol.
+    Services(&'a str, &'a str),
     /// From other hosts to ports of a protocol.
     Inbound(&'a str, RangeInclusive<u16>),
 }
@@ -155,13 +155,38 @@ impl HostFirewall {
             &uplinks,
         );
         found.extend(self.check(
-            &Flow::Services(bridge),
+            &Flow::Services(bridge, "udp"),
             &format!("DHCP and DNS requests from VMs on {bridge}"),
+            &|_| true,
+            &[],
+        ));
+        found.extend(self.check(
+            &Flow::Services(bridge, "tcp"),
+            &format!("DNS requests over TCP, which long answers need, from VMs on {bridge}"),
             &|_| true,
             &[],
         ));
         found.dedup_by(|a, b| a.command == b.command);
         found
+    }
+
+    /// What blocks the DNS server of the NAT network, if it has another port than the standard one.
+    pub(crate) fn on_moved_dns(&self, bridge: &str, port: u16) -> Vec<Blocked> {
+        let what = format!(
+            "DNS requests from VMs, which are redirected to port {port} because another server has port 53"
+        );
+        let protocols = ["udp", "tcp"]
+            .into_iter()
+            .filter(|_| port != crate::dns::PORT);
+        let each = protocols.flat_map(|protocol| {
+            self.check(
+                &Flow::Inbound(protocol, port..=port),
+                &what,
+                &|_| true,
+                &[bridge.into()],
+            )
+        });
+        each.collect()
     }
 
     /// What keeps all other hosts from ports at `address`, which serve `what`.
@@ -229,7 +254,13 @@ impl HostFirewall {
                 "tcp",
                 [ANY_PORT; 2],
             ),
-            Flow::Services(bridge) => ("input", one(bridge), one(""), "udp", [53, 67]),
+            Flow::Services(bridge, protocol) => (
+                "input",
+                one(bridge),
+                one(""),
+                *protocol,
+                [53, if *protocol == "udp" { 67 } else { 53 }],
+            ),
             Flow::Inbound(protocol, ports) => (
                 "input",
                 outside.to_vec(),

@@ -39,7 +39,7 @@ fn iptables_rules_are_followed_in_order_and_the_fix_suits_their_manager() {
         let flow = match cells[2] {
             "bridged" => Flow::Bridged("br0"),
             "outbound" => Flow::Outbound("br0"),
-            "services" => Flow::Services("br0"),
+            "services" => Flow::Services("br0", "udp"),
             _ => Flow::Inbound("udp", 32768..=60999),
         };
         let firewall = HostFirewall {

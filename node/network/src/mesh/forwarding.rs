@@ -2,7 +2,7 @@
 //!
 //! Between nodes go IP packets, each between a guest or node here and one there. Questions for hardware addresses are
 //! answered here, since those of guests never change. Only the IPv6 addresses that tell of no guest, such as link-local
-//! ones, are asked for at all nodes with guests.
+//! ones, are asked for at all nodes with guests. [`switching`](super::switching) adds what VMs without anti-spoofing need.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
@@ -66,8 +66,8 @@ impl Places {
     }
 
     /// Whether the guest can have this address.
-    fn can_have(&self, guest: &Placed, address: IpAddr) -> bool {
-        match (self.range.owner(address), address) {
+    pub(super) fn can_have(&self, guest: &Placed, address: IpAddr) -> bool {
+        match (self.owner(address), address) {
             (Some(owner), _) => owner == guest.address,
             (None, IpAddr::V6(address)) => self.range.is_shared(address),
             (None, IpAddr::V4(_)) => false,
@@ -79,11 +79,11 @@ impl Places {
         addresses.all(|address| self.can_have(guest, *address))
     }
 
-    fn gateway(&self) -> Mac {
+    pub(super) fn gateway(&self) -> Mac {
         host_mac(self.range.gateway())
     }
 
-    fn node_with(&self, mac: Mac) -> Option<NodeId> {
+    pub(super) fn node_with(&self, mac: Mac) -> Option<NodeId> {
         let mut nodes = self.nodes.iter();
         let found = nodes.find(|(_, address)| host_mac(**address) == mac);
         found.map(|(node, _)| *node)
@@ -91,19 +91,25 @@ impl Places {
 
     /// Decides about a frame from the bridge. One that leaves gets the addresses with which it travels.
     pub(crate) fn outgoing(&self, bytes: &mut [u8]) -> Outgoing {
-        let found = Frame::parse(bytes).and_then(|frame| match frame.content {
+        let Some(frame) = Frame::parse(bytes) else {
+            return Outgoing::Nothing;
+        };
+        let found = match frame.content {
             Content::Packet(packet) => self.send(&frame, packet, bytes),
             Content::Solicitation { sender, target } => self.answer(&frame, sender, target),
+            Content::ArpReply(_) => None,
             Content::RouterSolicitation => {
                 let is_here = self.has_here(frame.source);
                 is_here.then_some(Outgoing::Advertise(frame.source))
             }
-        });
-        found.unwrap_or(Outgoing::Nothing)
+        };
+        found
+            .or_else(|| self.switch_out(&frame, bytes).map(Outgoing::Send))
+            .unwrap_or(Outgoing::Nothing)
     }
 
     fn answer(&self, question: &Frame, sender: IpAddr, target: IpAddr) -> Option<Outgoing> {
-        let Some(owner) = self.range.owner(target) else {
+        let Some(owner) = self.owner(target) else {
             return self.ask_guests(question, sender, target);
         };
         let mac = match self.guest_at(owner) {
@@ -113,9 +119,10 @@ impl Places {
             Some(guest) if guest.mac == question.source => return None,
             Some(guest) => guest.mac,
             None => {
-                let mut nodes = self.nodes.iter();
-                let (node, _) = nodes.find(|(_, address)| **address == owner)?;
-                (!self.here.contains(node)).then(|| host_mac(owner))?
+                let node = self
+                    .node_at(target)
+                    .filter(|node| !self.here.contains(node))?;
+                host_mac(*self.nodes.get(&node)?)
             }
         };
         frame::answer(question, sender, target, mac).map(Outgoing::Answer)
@@ -152,12 +159,27 @@ impl Places {
         let outgoing = if frame.destination == host_mac(HOME) {
             let guest = self.guest_of(packet.source)?;
             let may = is_host && self.is_here(guest);
-            let flow = may.then(|| Flow::from(packet))??;
-            Outgoing::SendHome(flow, self.homes(guest))
+            may.then_some(())?;
+            let homes = match guest.access.is_published_everywhere {
+                true => self.elsewhere(&Vec::from_iter(self.nodes.keys().copied())),
+                false => self.homes(guest),
+            };
+            match Flow::from(packet) {
+                Some(flow) => Outgoing::SendHome(flow, homes),
+                // A later fragment has no ports.
+                None if guest.access.is_published_everywhere => Outgoing::Send(homes),
+                None => return None,
+            }
         } else if let Some(guest) = self.guests.get(&frame.destination) {
             Outgoing::Send(self.elsewhere(&guest.at))
         } else {
             let node = self.node_with(frame.destination)?;
+            if !is_host && self.here.contains(&node) {
+                // The VM has learned that address on another node. From a node, the firewall lets only replies pass.
+                let mut returned = bytes.to_vec();
+                readdress(&mut returned, self.gateway(), frame.destination);
+                return Some(Outgoing::Answer(returned));
+            }
             Outgoing::Send(self.elsewhere(&[node]))
         };
         readdress(bytes, frame.destination, source);
@@ -168,13 +190,20 @@ impl Places {
     /// may not.
     pub(crate) fn incoming(&self, from: NodeId, bytes: &mut [u8]) -> Option<Incoming> {
         let frame = Frame::parse(bytes)?;
+        self.receive(from, frame, bytes)
+            .or_else(|| self.switch_in(from, &frame, bytes))
+    }
+
+    fn receive(&self, from: NodeId, frame: Frame, bytes: &mut [u8]) -> Option<Incoming> {
         let packet = match frame.content {
             Content::Packet(packet) => packet,
             Content::Solicitation {
                 sender: sender @ IpAddr::V6(_),
                 ..
             } => return self.asked(from, &frame, sender),
-            Content::Solicitation { .. } | Content::RouterSolicitation => return None,
+            Content::Solicitation { .. } | Content::ArpReply(_) | Content::RouterSolicitation => {
+                return None;
+            }
         };
         let host = host_mac(*self.nodes.get(&from)?);
         let is_host = frame.source == host;
@@ -193,14 +222,16 @@ impl Places {
         let sender = guest.map(|guest| guest.mac);
         let mut began_there = None;
         if let Some(guest) = self.guests.get(&frame.destination) {
-            (self.is_here(guest) && self.can_have(guest, packet.destination)).then_some(())?;
-            let source = self.range.owner(packet.source);
-            if is_host && source != Some(self.nodes[&from]) {
+            let is_further = guest.access.is_unfiltered && !self.is_assigned(packet.destination);
+            (self.is_here(guest) && (self.can_have(guest, packet.destination) || is_further))
+                .then_some(())?;
+            if is_host && self.node_at(packet.source) != Some(from) {
                 // What belongs to the guest's connections by way of a node where it was.
-                guest.homes.contains(&from).then_some(())?;
+                (guest.homes.contains(&from) || guest.access.is_published_everywhere)
+                    .then_some(())?;
                 let is_notice = matches!(packet.protocol, IpNumber::ICMP | IpNumber::IPV6_ICMP)
-                    && source == Some(self.range.gateway());
-                (is_notice || self.range.is_outside(packet.source)).then_some(())?;
+                    && self.is_gateway(packet.source);
+                (is_notice || self.is_outside(packet.source)).then_some(())?;
                 began_there = Flow::to(packet);
             }
             return Some(Incoming {
@@ -211,17 +242,20 @@ impl Places {
         if frame.destination == host_mac(HOME) {
             // A guest that was here goes on with what it began.
             let guest = self.guest_of(packet.source)?;
-            let was_here = guest.homes.iter().any(|node| self.here.contains(node));
+            let was_here = guest.access.is_published_everywhere
+                || guest.homes.iter().any(|node| self.here.contains(node));
             let may = is_host
                 && was_here
                 && is_or_was_at(guest, from)
-                && self.range.is_outside(packet.destination);
+                && self.is_outside(packet.destination);
             may.then_some(())?;
         } else {
             // A guest answers this node. One that was here a moment ago still takes the gateway for this node, and its host
             // passes that on.
             let own = self.own_address()?;
-            let is_for_own = self.range.owner(packet.destination) == Some(own);
+            let is_for_own = self
+                .node_at(packet.destination)
+                .is_some_and(|node| self.here.contains(&node));
             let may = sent_by_guest && frame.destination == host_mac(own) && is_for_own;
             may.then_some(())?;
         }
@@ -246,11 +280,11 @@ impl Places {
 }
 
 /// Whether a hardware address stands for a group of IPv6 addresses (RFC 2464, section 7).
-pub(super) fn is_multicast6(mac: Mac) -> bool {
+fn is_multicast6(mac: Mac) -> bool {
     mac.starts_with(&[0x33, 0x33])
 }
 
-fn is_or_was_at(guest: &Placed, node: NodeId) -> bool {
+pub(super) fn is_or_was_at(guest: &Placed, node: NodeId) -> bool {
     guest.at.contains(&node) || guest.left == Some(node)
 }
 
@@ -277,6 +311,7 @@ pub(crate) mod tests {
             homes: homes.iter().copied().map(id).collect(),
             is_next_standby: false,
             left: None,
+            access: crate::mesh::Access::default(),
         }
     }
 

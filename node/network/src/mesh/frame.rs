@@ -45,6 +45,8 @@ pub(crate) enum Content {
         sender: IpAddr,
         target: IpAddr,
     },
+    /// An ARP reply: the sender has this address.
+    ArpReply(IpAddr),
     RouterSolicitation,
 }
 
@@ -149,10 +151,12 @@ fn ports(payload: &[u8]) -> Option<(u16, u16)> {
 fn parse_arp(bytes: &[u8]) -> Option<Content> {
     let packet = ArpPacketSlice::from_slice(bytes).ok()?.to_packet();
     let packet = packet.try_eth_ipv4().ok()?;
-    (packet.operation == ArpOperation::REQUEST).then(|| Content::Solicitation {
-        sender: packet.sender_ipv4.into(),
-        target: packet.target_ipv4.into(),
-    })
+    let (sender, target) = (packet.sender_ipv4.into(), packet.target_ipv4.into());
+    match packet.operation {
+        ArpOperation::REQUEST => Some(Content::Solicitation { sender, target }),
+        ArpOperation::REPLY => Some(Content::ArpReply(sender)),
+        _ => None,
+    }
 }
 
 /// The ARP reply or neighbor advertisement that `target` is at `mac`. The bridge also learns the port of `mac` from it.
@@ -215,6 +219,12 @@ fn ethernet(destination: Mac, source: Mac, ether_type: EtherType) -> Vec<u8> {
         ether_type,
     };
     [&[0; HEADER][..], &header.to_bytes()].concat()
+}
+
+/// Replaces the sender of an ARP request that was parsed.
+pub(crate) fn replace_arp_sender(bytes: &mut [u8], mac: Mac, address: std::net::Ipv4Addr) {
+    bytes[HEADER + 6..][..6].copy_from_slice(&mac);
+    bytes[HEADER + 22..][..10].copy_from_slice(&[&mac[..], &address.octets()].concat());
 }
 
 /// Replaces the MAC addresses of a frame that was parsed.
@@ -412,8 +422,11 @@ pub(crate) mod tests {
         let mut tagged = good.clone();
         tagged.splice(HEADER + 12..HEADER + 12, [0x81, 0, 0, 1]);
         assert_eq!(content(&tagged), None);
-        // An ARP reply.
-        assert_eq!(changed(&ask(ONE, FROM, TO), 7, 2), None);
+        assert_eq!(
+            changed(&ask(ONE, FROM, TO), 7, 2),
+            Some(Content::ArpReply(FROM))
+        );
+        assert_eq!(changed(&ask(ONE, FROM, TO), 7, 3), None);
 
         // A nonzero code does not hide an NDP message.
         let advertisement = about((ONE, TWO), (FROM6, TO6), false, TO6);

@@ -16,6 +16,7 @@ pub(crate) mod forwarding;
 mod frame;
 mod holds;
 mod places;
+mod switching;
 #[cfg(test)]
 mod tests;
 mod update;
@@ -32,11 +33,11 @@ pub use crate::advertise::Router;
 use crate::nat::host_mac;
 use flow::Flow;
 pub(crate) use forwarding::HOME;
-use forwarding::{Outgoing, is_multicast6};
+use forwarding::Outgoing;
 use frame::{Frame, Mac, lesson};
 pub(crate) use frame::{HEADER, ndp};
 pub use holds::{Changed, Holds};
-pub use places::{Placed, Places};
+pub use places::{Access, Networks, Placed, Places};
 pub use update::PlacesUpdate;
 
 /// The longest frame with its header: an IP packet has up to 64 KiB.
@@ -112,8 +113,9 @@ impl Mesh {
         }
         *lock(&self.router) = router.map(|router| (router, Instant::now()));
         if let Some(router) = router {
-            for guest in self.places().guests_here() {
-                self.write(&router.advertisement(guest));
+            let places = self.places();
+            for guest in places.guests_here() {
+                self.write(&router.advertisement(guest, places.segment_at(guest.address)));
             }
         }
     }
@@ -160,7 +162,7 @@ impl Mesh {
             Outgoing::Advertise(guest) => {
                 let router = *lock(&self.router);
                 if let (Some((router, _)), Some(guest)) = (router, places.guest(guest)) {
-                    self.write(&router.advertisement(guest));
+                    self.write(&router.advertisement(guest, places.segment_at(guest.address)));
                 }
                 return Vec::new();
             }
@@ -171,10 +173,11 @@ impl Mesh {
             },
         };
         nodes.retain(|node| !places.is_held(*node, frame));
-        // The bridge sends what it does not know to all guests. It cannot learn multicast addresses, and a VM could grow
-        // `taught` by 2^32 of them.
+        // The bridge sends what it does not know to all guests. A VM could grow `taught` by any number of other addresses.
         if let Some(Frame { destination, .. }) = Frame::parse(frame)
-            && !is_multicast6(destination)
+            && (places.guest(destination).is_some()
+                || destination == host_mac(HOME)
+                || places.node_with(destination).is_some())
             && !places.has_here(destination)
         {
             self.teach(&places, destination);

@@ -7,7 +7,11 @@ use godwit_proto::id::NodeId;
 
 use super::Holds;
 use super::frame::Mac;
+use super::switching::Members;
 use crate::addresses::Range;
+use crate::lan::LanAddress;
+use crate::{Config, Segment};
+use godwit_proto::cluster::NatOptions;
 
 /// A guest on the network.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -27,6 +31,36 @@ pub struct Placed {
     pub homes: Vec<NodeId>,
     /// The one of `homes` that it left a moment ago. Frames from there may still be on their way.
     pub left: Option<NodeId>,
+    /// How others reach it.
+    #[serde(default)]
+    pub access: Access,
+}
+
+/// How others reach a NIC, besides at its own address.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(default)]
+pub struct Access {
+    /// Whether its anti-spoofing is off, so that it can have other addresses and route.
+    pub is_unfiltered: bool,
+    /// Whether every node keeps the network up for it.
+    pub needs_all_nodes: bool,
+    /// Whether every node serves some of its ports, so that its connections may begin anywhere.
+    pub is_published_everywhere: bool,
+    /// Whether it has published ports on IPv6, whose clients it can answer only through a router.
+    pub has_ipv6_ports: bool,
+    /// Its LAN address.
+    pub lan_address: Option<Ipv4Addr>,
+}
+
+/// What the NAT networks have besides the shared subnet.
+#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct Networks {
+    /// The MTU of the shared networks, unless it is the default.
+    pub mtu: Option<u16>,
+    /// The separate networks.
+    pub separate: Vec<Segment>,
+    /// The addresses that nodes have on those.
+    pub nodes: BTreeMap<Ipv4Addr, NodeId>,
 }
 
 /// All guests and nodes of the network.
@@ -39,6 +73,8 @@ pub struct Places {
     pub(super) guests: HashMap<Mac, Placed>,
     by_address: HashMap<Ipv4Addr, Mac>,
     pub(crate) holds: Holds,
+    pub(super) networks: Networks,
+    pub(super) members: Members,
 }
 
 impl Places {
@@ -55,8 +91,116 @@ impl Places {
             here,
             nodes,
             holds: Holds::default(),
+            networks: Networks::default(),
+            members: Members::default(),
             by_address: guests.iter().map(|g| (g.address, g.mac)).collect(),
             guests: guests.into_iter().map(|g| (g.mac, g)).collect(),
+        }
+        .with_networks(Networks::default())
+    }
+
+    /// The same places with these networks.
+    #[must_use]
+    pub fn with_networks(mut self, networks: Networks) -> Self {
+        self.networks = networks;
+        self.members = self.find_members();
+        self
+    }
+
+    /// The configuration of this host's bridge.
+    #[must_use]
+    pub fn config(&self, owner: impl Into<String>) -> Config {
+        Config {
+            range: self.range,
+            mtu: self.networks.mtu.unwrap_or(NatOptions::DEFAULT_MTU),
+            separate: self.networks.separate.clone(),
+            own_address: self.own_address(),
+            ..Config::new(owner)
+        }
+    }
+
+    /// The MTU that the paths between nodes must carry.
+    pub(crate) fn largest_mtu(&self) -> u16 {
+        let separate = self.networks.separate.iter().map(|one| one.mtu);
+        separate.chain(self.networks.mtu).max().unwrap_or(0)
+    }
+
+    /// The LAN addresses whose VMs are here, or about to come.
+    #[must_use]
+    pub fn lan_addresses(&self) -> Vec<LanAddress> {
+        let near = self
+            .guests
+            .values()
+            .filter(|vm| self.is_here(vm) || vm.next.is_some_and(|node| self.here.contains(&node)));
+        let mut all = Vec::from_iter(near.filter_map(|vm| {
+            Some(LanAddress {
+                address: vm.access.lan_address?,
+                guest: vm.address,
+                mac: vm.mac,
+                range: self
+                    .segment_at(vm.address)
+                    .map_or(self.range, |one| one.range),
+                is_here: self.is_here(vm),
+            })
+        }));
+        all.sort_by_key(|one| one.address);
+        all
+    }
+
+    /// The nodes that have the network up for a VM.
+    #[must_use]
+    pub fn nodes_in_use(&self) -> BTreeSet<NodeId> {
+        let guests = self.guests.values();
+        if guests
+            .clone()
+            .any(|vm| vm.access.needs_all_nodes && !vm.at.is_empty())
+        {
+            return self.nodes.keys().copied().collect();
+        }
+        guests
+            .flat_map(|vm| vm.at.iter().chain(&vm.next).chain(&vm.homes))
+            .copied()
+            .collect()
+    }
+
+    /// The separate network that has this address.
+    pub(crate) fn segment_at(&self, address: Ipv4Addr) -> Option<Segment> {
+        self.networks
+            .separate
+            .iter()
+            .copied()
+            .find(|one| one.range.contains(address))
+    }
+
+    fn ranges(&self) -> impl Iterator<Item = Range> {
+        std::iter::once(self.range).chain(self.networks.separate.iter().map(|one| one.range))
+    }
+
+    /// As [`Range::owner`], for all networks.
+    pub(super) fn owner(&self, address: IpAddr) -> Option<Ipv4Addr> {
+        self.ranges().find_map(|range| range.owner(address))
+    }
+
+    /// As [`Range::is_outside`], for all networks.
+    pub(super) fn is_outside(&self, address: IpAddr) -> bool {
+        self.ranges().all(|range| range.is_outside(address))
+    }
+
+    pub(super) fn is_gateway(&self, address: IpAddr) -> bool {
+        self.ranges()
+            .any(|range| range.owner(address) == Some(range.gateway()))
+    }
+
+    /// The node that has this address on any network.
+    pub(super) fn node_at(&self, address: IpAddr) -> Option<NodeId> {
+        let owner = self.owner(address)?;
+        match self.range.contains(owner) {
+            true => self
+                .nodes
+                .iter()
+                .find(|(_, own)| **own == owner)
+                .map(|(node, _)| *node),
+            false => self.networks.nodes.get(&owner).copied(),
         }
     }
 
@@ -96,10 +240,7 @@ impl Places {
     /// that began here.
     #[must_use]
     pub fn has_use(&self) -> bool {
-        self.guests.values().any(|guest| {
-            let mut nodes = guest.at.iter().chain(&guest.next).chain(&guest.homes);
-            nodes.any(|node| self.here.contains(node))
-        })
+        !self.nodes_in_use().is_disjoint(&self.here)
     }
 
     /// The guests that are certainly on other hosts.
@@ -153,6 +294,6 @@ impl Places {
 
     /// The guest that has this address and no other guest can have.
     pub(super) fn guest_of(&self, address: IpAddr) -> Option<&Placed> {
-        self.guest_at(self.range.owner(address)?)
+        self.guest_at(self.owner(address)?)
     }
 }

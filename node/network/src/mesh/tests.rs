@@ -39,7 +39,7 @@ fn uses_only_addresses_of(frame: &Frame, vm: Ipv4Addr) -> bool {
             is_allowed(packet.source) && packet.claimed.is_none_or(is_allowed)
         }
         Content::Solicitation { sender, .. } => is_allowed(sender),
-        Content::RouterSolicitation => false,
+        Content::ArpReply(_) | Content::RouterSolicitation => false,
     }
 }
 
@@ -141,4 +141,66 @@ fn only_the_owner_of_a_vm_with_a_standby_exchanges_its_frames() {
             assert!(here.incoming(id(owner), &mut frame).is_some());
         }
     }
+}
+
+#[test]
+fn a_vm_without_anti_spoofing_has_other_addresses_and_multicast_across_nodes() {
+    let ((five, at5), (six, at6), (_, at7)) = (card(5), card(6), card(7));
+    let floating = Ipv4Addr::new(10, 86, 0, 200);
+    let at = |here, is_unfiltered| {
+        let known = places(here);
+        let mut vms = Vec::from_iter(known.guests().cloned());
+        for vm in &mut vms {
+            vm.access.is_unfiltered = is_unfiltered && vm.mac == six;
+        }
+        super::Places::new(Range::DEFAULT, [id(here)].into(), known.nodes, vms)
+    };
+    let packet = |macs, from, to| both(macs, (from, 1000), (to, 80))[0].clone();
+    for (mut frame, from, to) in [
+        (ask(five, at5.into(), floating.into()), 2, vec![1]),
+        (packet((six, five), at5, floating), 2, vec![1]),
+        (packet((five, six), floating, at5), 1, vec![2]),
+        (packet((five, six), OUTSIDE.0, at5), 1, vec![2]),
+        (
+            packet(([1, 0, 0x5e, 0, 0, 18], six), at6, [224, 0, 0, 18].into()),
+            1,
+            vec![2, 3],
+        ),
+    ] {
+        let nodes = Vec::from_iter(to.iter().copied().map(id));
+        assert_eq!(
+            at(from, true).outgoing(&mut frame.clone()),
+            Outgoing::Send(nodes),
+            "{frame:02x?}"
+        );
+        assert!(
+            at(to[0], true)
+                .incoming(id(from), &mut frame.clone())
+                .is_some(),
+            "{frame:02x?}"
+        );
+        let leaves = at(from, false).outgoing(&mut frame) != Outgoing::Nothing;
+        assert!(
+            !leaves || at(to[0], false).incoming(id(from), &mut frame).is_none(),
+            "{frame:02x?}"
+        );
+    }
+    let (two, at2) = host(2);
+    let mut from_host = packet((six, two), at2, floating);
+    assert!(at(1, true).incoming(id(2), &mut from_host).is_some());
+    // It cannot take the address of another VM.
+    let mut claim = ask(six, at7.into(), floating.into());
+    assert_eq!(at(1, true).outgoing(&mut claim), Outgoing::Nothing);
+}
+
+#[test]
+fn a_vm_reaches_its_new_host_at_the_mac_address_that_it_has_learned_elsewhere() {
+    let ((six, at6), (one, at1)) = (card(6), host(1));
+    let [mut frame, _] = both((one, six), (at6, 22), (at1, 1000));
+    let [expected, _] = both(
+        (host_mac(Range::DEFAULT.gateway()), one),
+        (at6, 22),
+        (at1, 1000),
+    );
+    assert_eq!(places(1).outgoing(&mut frame), Outgoing::Answer(expected));
 }

@@ -7,7 +7,7 @@ use godwit_proto::id::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::frame::Mac;
-use super::{Holds, Placed, Places};
+use super::{Holds, Networks, Placed, Places};
 use crate::Range;
 
 /// Turns one [`Places`] into another.
@@ -19,6 +19,9 @@ pub struct PlacesUpdate {
     nodes: Option<BTreeMap<NodeId, Ipv4Addr>>,
     /// `None` if unchanged.
     holds: Option<Box<Holds>>,
+    /// `None` if unchanged.
+    #[serde(default)]
+    networks: Option<Box<Networks>>,
     changed: Vec<Placed>,
     /// `None` if `changed` has all VMs.
     removed: Option<Vec<Mac>>,
@@ -52,6 +55,8 @@ impl Places {
             here: self.here().clone(),
             nodes: (is_first || self.nodes != known.nodes).then(|| self.nodes.clone()),
             holds: (is_first || self.holds != known.holds).then(|| Box::new(self.holds.clone())),
+            networks: (is_first || self.networks != known.networks)
+                .then(|| Box::new(self.networks.clone())),
             changed: changed.cloned().collect(),
             removed: (!is_first).then(|| removed.copied().collect()),
         }
@@ -72,6 +77,11 @@ impl Places {
             update.here,
             nodes,
             guests.into_values().collect(),
+        )
+        .with_networks(
+            update
+                .networks
+                .map_or_else(|| self.networks.clone(), |networks| *networks),
         )
         .with_holds(
             update

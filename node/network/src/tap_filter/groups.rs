@@ -1,11 +1,9 @@
-//! Security groups: the frames that a VM accepts.
+//! Security groups: the frames that rules allow.
 //!
-//! One short program accepts what cannot open a connection, which is nearly all traffic. Only the rest meets the rules,
-//! among which a program finds those for the source address by binary search.
+//! A program finds the rules for the peer's address by binary search.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use etherparse::{EtherType, IpNumber};
@@ -13,9 +11,10 @@ use godwit_proto::cluster::Traffic;
 
 use super::bpf::Condition::{self, All, Among, Any, Clear, Lookup, Select};
 use super::bpf::{self, ACCEPT, CONTINUE, Field, Instruction};
+use super::exempt::{continues_tcp, icmp_reply};
 use super::numbers::Numbers;
 use super::projects::{End, Subnet};
-use super::rules::{L3, RARP, at, is, not};
+use super::rules::{L3, at, is};
 
 /// Bounds the kernel memory of a tap.
 pub(super) const MAX_PROGRAMS: usize = 128;
@@ -23,19 +22,11 @@ pub(super) const MAX_PROGRAMS: usize = 128;
 const BUDGET: usize = 3000;
 /// The most MAC addresses, and the most port ranges, in one condition.
 const CHUNK: usize = 100;
-/// The first port that Linux gives to clients.
-const EPHEMERAL: u16 = 32768;
-/// The ports of DHCP clients.
-const DHCP: [u16; 2] = [68, 546];
-/// The most client ports that one rule closes to replies. This is under 1% of those that Linux uses.
-pub const MAX_SERVICE_PORTS: u16 = 256;
-const SYN: u16 = 0x02;
-const ACK: u16 = 0x10;
 
-/// What each sender may send.
+/// What is allowed with each peer.
 pub type Rules = BTreeMap<Source, BTreeSet<Traffic>>;
 
-/// The senders that a rule allows.
+/// The peers of a rule.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Source {
     /// Everyone.
@@ -52,7 +43,7 @@ pub enum Source {
 struct Rule<'a> {
     source: &'a Source,
     ports: Condition,
-    /// One of the [`senders`] of `source`.
+    /// One of the [`peers`] of `source`.
     sender: Condition,
 }
 
@@ -64,106 +55,40 @@ struct Prefix {
     condition: Condition,
 }
 
-/// The client ports that a UDP rule for this range takes for a service, so that only rules admit traffic to them. A wide
-/// range takes none, because the VM would lose the replies to its own requests, such as DNS.
-#[must_use]
-pub fn service_ports(first: u16, last: u16) -> Option<RangeInclusive<u16>> {
-    let first = first.max(EPHEMERAL);
-    (last.checked_sub(first)? < MAX_SERVICE_PORTS).then_some(first..=last)
+/// What a set of programs accepts.
+#[derive(Clone, Debug)]
+pub(super) enum Part {
+    /// What the rules allow in their own direction.
+    Requests,
+    /// In the other direction: TCP segments that open no connection, and ICMP replies.
+    Replies,
+    /// In the other direction: datagrams, if they also meet this condition.
+    Datagrams(Condition),
+    /// The same, but only for rules that name UDP.
+    NamedDatagrams,
 }
 
-/// Whether only rules admit traffic to the range of a UDP rule.
-#[must_use]
-pub fn is_enforced(first: u16, last: u16) -> bool {
-    (last < EPHEMERAL || service_ports(first, last).is_some())
-        && !DHCP.iter().any(|port| (first..=last).contains(port))
-}
-
-/// The UDP ports on which anything may be a reply.
-fn client_ports(rules: &Rules) -> Numbers {
-    let services = rules
-        .values()
-        .flatten()
-        .filter_map(|traffic| match *traffic {
-            Traffic::Udp(first, last) => service_ports(first, last).map(RangeInclusive::into_inner),
-            _ => None,
-        });
-    let services = Numbers::of_ranges(services.chain([(0, EPHEMERAL - 1)]));
-    let starts = services
-        .ranges()
-        .iter()
-        .filter_map(|(_, last)| last.checked_add(1));
-    let ends = services.ranges().iter().skip(1).map(|(first, _)| first - 1);
-    Numbers::of(DHCP).with(starts.zip(ends.chain([u16::MAX])))
-}
-
-/// The program that accepts what needs no rule.
-pub(super) fn replies(rules: &Rules) -> Vec<Instruction> {
-    let opens = Among(Field::Selected, Numbers::of([SYN]));
-    let tcp = select(IpNumber::TCP, 12, SYN | ACK, not(opens));
-    let to_client = Among(Field::Selected, client_ports(rules));
-    let types = |kinds: &[u16]| {
-        Among(
-            Field::Selected,
-            Numbers::of(kinds.iter().map(|kind| kind << 8)),
-        )
-    };
-    // A fragment at offset 1 could supply the flags of a TCP header (RFC 1858). Later ones are useless without the first.
-    let later = |offset, mask, second| {
-        Among(
-            Field::At(offset, mask),
-            Numbers::of_ranges([(second, mask)]),
-        )
-    };
-    let ipv4 = Any(vec![
-        later(L3 + 6, 0x1fff, 2),
-        // Echo reply, destination unreachable, time exceeded and parameter problem.
-        select(IpNumber::ICMP, 0, 0xff00, types(&[0, 3, 11, 12])),
-        at(L3 + 9, [IpNumber::IGMP.0]),
-    ]);
-    let ipv6 = Any(vec![
-        All(vec![
-            at(L3 + 6, [IpNumber::IPV6_FRAGMENTATION_HEADER.0]),
-            later(L3 + 42, 0xfff8, 2 << 3),
-        ]),
-        // Errors, echo reply and neighbor discovery.
-        select(
-            IpNumber::IPV6_ICMP,
-            0,
-            0xff00,
-            types(&[1, 2, 3, 4, 129, 134, 135, 136]),
-        ),
-        // A multicast listener query, without which a switch stops forwarding neighbor discovery.
-        All(vec![
-            at(L3 + 6, [0]),
-            at(L3 + 40, [IpNumber::IPV6_ICMP.0, 0]),
-            at(L3 + 48, [130]),
-        ]),
-    ]);
-    let any = Any(vec![
-        tcp,
-        select(IpNumber::UDP, 2, u16::MAX, to_client),
-        All(vec![is(EtherType::IPV4), ipv4]),
-        All(vec![is(EtherType::IPV6), ipv6]),
-        is(EtherType::ARP),
-        is(RARP),
-    ]);
-    bpf::compile_with(&any, ACCEPT, CONTINUE)
-}
-
-/// The programs that accept what `rules` allow. They are compiled on demand.
-pub(super) fn programs(rules: &Rules) -> impl Iterator<Item = Vec<Instruction>> {
+/// The programs that accept a `part` of what `rules` allow, in frames that have the rules' peer at `end`. They are compiled on
+/// demand.
+pub(super) fn programs(
+    rules: &Rules,
+    end: End,
+    part: Part,
+) -> impl Iterator<Item = Vec<Instruction>> {
     let classes = [
         Traffic::Tcp(0, 0),
         Traffic::Udp(0, 0),
         Traffic::Icmp,
         Traffic::Any,
     ];
-    classes.into_iter().flat_map(move |class| {
+    let classes = classes
+        .into_iter()
+        .filter_map(move |class| Some((class, part.clone(), part.condition(class)?)));
+    classes.flat_map(move |(class, part, condition)| {
         let all = rules.iter().flat_map(move |(source, traffic)| {
             let ports = ports(class, traffic).into_iter();
             ports.flat_map(move |ports| {
-                senders(source).into_iter().map(move |sender| Rule {
+                peers(source, end).into_iter().map(move |sender| Rule {
                     source,
                     ports: ports.clone(),
                     sender,
@@ -177,24 +102,40 @@ pub(super) fn programs(rules: &Rules) -> impl Iterator<Item = Vec<Instruction>> 
                 (bpf::compile(&alone).len(), rule)
             })
             .peekable();
+        let budget = BUDGET.saturating_sub(bpf::compile(&condition).len());
         std::iter::from_fn(move || {
             let (mut used, first) = sized.next()?;
             let mut batch = vec![first];
-            while let Some((size, next)) = sized.next_if(|(size, _)| used + size <= BUDGET) {
+            while let Some((size, next)) = sized.next_if(|(size, _)| used + size <= budget) {
                 used += size;
                 batch.push(next);
             }
-            Some(bpf::compile_with(
-                &of_class(class, any_of(batch)),
-                ACCEPT,
-                CONTINUE,
-            ))
+            let port = if matches!(part, Part::Requests) { 2 } else { 0 };
+            let allowed = All(vec![
+                condition.clone(),
+                of_class(class, port, any_of(batch, end)),
+            ]);
+            Some(bpf::compile_with(&allowed, ACCEPT, CONTINUE))
         })
     })
 }
 
+impl Part {
+    /// What a frame must meet besides a rule of this class; `None` if such rules do not count.
+    fn condition(&self, class: Traffic) -> Option<Condition> {
+        Some(match (self, class) {
+            (Self::Requests, _) | (Self::NamedDatagrams, Traffic::Udp(..)) => All(Vec::new()),
+            (Self::Replies, Traffic::Tcp(..)) => continues_tcp(),
+            (Self::Replies, Traffic::Icmp) => icmp_reply(),
+            (Self::Replies, Traffic::Any) => Any(vec![continues_tcp(), icmp_reply()]),
+            (Self::Datagrams(condition), Traffic::Udp(..) | Traffic::Any) => condition.clone(),
+            _ => return None,
+        })
+    }
+}
+
 /// One of `rules` allows the packet.
-fn any_of(rules: Vec<Rule<'_>>) -> Condition {
+fn any_of(rules: Vec<Rule<'_>>, end: End) -> Condition {
     let (mut ipv4, mut ipv6, mut parts) = (Vec::new(), Vec::new(), Vec::new());
     for rule in rules {
         match *rule.source {
@@ -216,11 +157,21 @@ fn any_of(rules: Vec<Rule<'_>>) -> Condition {
         (EtherType::IPV6, IpAddr::V6(Ipv6Addr::UNSPECIFIED), ipv6),
     ] {
         if !prefixes.is_empty() {
-            let search = by_address(End::Source.ip(version), prefixes);
+            let search = by_address(end.ip(version), prefixes);
             parts.push(All(vec![is(kind), search]));
         }
     }
     Any(parts)
+}
+
+/// The IPv4 address at `offset` is in one of `ranges`.
+pub(super) fn in_ranges(offset: u32, ranges: &[crate::Range]) -> Condition {
+    let prefixes = ranges.iter().map(|range| Prefix {
+        bits: u128::from(range.gateway().to_bits()) << 96,
+        length: range.prefix(),
+        condition: All(Vec::new()),
+    });
+    by_address(offset, prefixes.collect())
 }
 
 /// The address at `offset` has one of `prefixes`, whose condition holds.
@@ -253,11 +204,11 @@ fn by_address(offset: u32, prefixes: Vec<Prefix>) -> Condition {
     Any(parts)
 }
 
-/// The packet has the protocol of `class` and meets `inner`, for which its destination port is selected.
-fn of_class(class: Traffic, inner: Condition) -> Condition {
+/// The packet has the protocol of `class` and meets `inner`, for which the port at the offset `port` is selected.
+fn of_class(class: Traffic, port: u32, inner: Condition) -> Condition {
     let protocol = match class {
-        Traffic::Tcp(..) => return select(IpNumber::TCP, 2, u16::MAX, inner),
-        Traffic::Udp(..) => return select(IpNumber::UDP, 2, u16::MAX, inner),
+        Traffic::Tcp(..) => return select(IpNumber::TCP, port, u16::MAX, inner),
+        Traffic::Udp(..) => return select(IpNumber::UDP, port, u16::MAX, inner),
         Traffic::Icmp => {
             let headers = [IpNumber::ICMP, IpNumber::IPV6_ICMP]
                 .into_iter()
@@ -285,30 +236,30 @@ fn ports(class: Traffic, traffic: &BTreeSet<Traffic>) -> Vec<Condition> {
         .collect()
 }
 
-/// Conditions that together allow `source`.
-fn senders(source: &Source) -> Vec<Condition> {
+/// Conditions that together allow `source` at `end`.
+fn peers(source: &Source, end: End) -> Vec<Condition> {
     let among = |macs: &[[u8; 6]]| {
         let by_prefix = macs
             .chunk_by(|one, other| one[..4] == other[..4])
             .map(|macs| {
                 let numbers = macs.iter().map(|mac| u16::from_be_bytes([mac[4], mac[5]]));
                 All(vec![
-                    at(6, &macs[0][..4]),
-                    Among(Field::At(10, u16::MAX), Numbers::of(numbers)),
+                    at(end.mac(), &macs[0][..4]),
+                    Among(Field::At(end.mac() + 4, u16::MAX), Numbers::of(numbers)),
                 ])
             });
         Any(by_prefix.collect())
     };
     match source {
         Source::Any => vec![All(Vec::new())],
-        Source::Nodes(subnet) => vec![subnet.is_from_host()],
-        Source::Block(address, length) => vec![End::Source.is_in(*address, *length)],
+        Source::Nodes(subnet) => vec![subnet.is_host(end)],
+        Source::Block(address, length) => vec![end.is_in(*address, *length)],
         Source::Nics(macs) => macs.chunks(CHUNK).map(among).collect(),
     }
 }
 
 /// The packet has a header of `protocol` and meets `inner`, for which a field of that header is selected.
-fn select(protocol: IpNumber, offset: u32, mask: u16, inner: Condition) -> Condition {
+pub(super) fn select(protocol: IpNumber, offset: u32, mask: u16, inner: Condition) -> Condition {
     let cases = headers(protocol)
         .into_iter()
         .map(|(case, start)| (case, Field::At(start + offset, mask)));

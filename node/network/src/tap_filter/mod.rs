@@ -1,12 +1,16 @@
-//! Filters on a VM's tap: anti-spoofing, isolation from the host and from other projects, security groups and VLANs
+//! Filters on a VM's tap: anti-spoofing, isolation from the host, other networks and other projects, security groups and VLANs
 //! (`docs/spec/firewall.md`).
 //!
-//! All are properties of the tap, set before the VM gets it and removed with it. None tracks connections, so a VM that
-//! moves keeps them.
+//! All are properties of the tap, set before the VM gets it and removed with it. TCP needs no state, and the table of UDP flows
+//! fills again by itself, so nothing has to migrate.
 
 mod bpf;
+mod broadcasts;
+mod exempt;
+mod flows;
 mod groups;
 pub(crate) mod netlink;
+mod networks;
 mod numbers;
 mod policy;
 mod projects;
@@ -18,9 +22,12 @@ mod vlan;
 use std::io;
 use std::net::Ipv4Addr;
 
-pub use groups::{MAX_SERVICE_PORTS, Rules, Source, is_enforced, service_ports};
+pub(crate) use broadcasts::FROM_TAP;
+pub use exempt::{MAX_SERVICE_PORTS, is_enforced, service_ports};
+pub use groups::{Rules, Source};
 use netlink::{Link, Stage};
-pub use policy::{Isolation, Policy};
+pub use networks::Separation;
+pub use policy::{Isolation, Policy, Tracking};
 pub use projects::Subnet;
 
 /// The interface group of the taps that the NAT network's firewall isolates from the host.
@@ -71,4 +78,12 @@ pub fn delete(tap: &str) -> io::Result<()> {
 /// The tap is missing, or this process lacks `CAP_NET_ADMIN`.
 pub fn isolate_from_host(tap: &str) -> io::Result<()> {
     Link::open(tap)?.set_group(ISOLATED_GROUP)
+}
+
+/// Makes a port of the NAT networks' bridge carry frames of any MTU.
+///
+/// # Errors
+/// The port is missing, or this process lacks `CAP_NET_ADMIN`.
+pub fn allow_any_mtu(port: &str) -> io::Result<()> {
+    Link::open(port)?.set_mtu(crate::bridge::PORT_MTU)
 }

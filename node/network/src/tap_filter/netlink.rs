@@ -24,6 +24,9 @@ const RTM_NEWQDISC: u16 = 36;
 const RTM_DELQDISC: u16 = 37;
 const RTM_NEWTFILTER: u16 = 44;
 const RTM_DELTFILTER: u16 = 45;
+const RTM_GETTFILTER: u16 = 46;
+const IFF_UP: u32 = 1;
+const IFLA_MTU: u16 = 4;
 const IFLA_AF_SPEC: u16 = 26;
 const IFLA_GROUP: u16 = 27;
 const IFLA_BRIDGE_VLAN_INFO: u16 = 2;
@@ -52,13 +55,50 @@ impl Stage {
     pub(super) const ANTI_SPOOFING: Self = Self(Self::FROM_VM, 1);
     pub(super) const DESTINATIONS: Self = Self(Self::FROM_VM, 2);
     pub(super) const TAG: Self = Self(Self::FROM_VM, 3);
+    pub(super) const BROADCASTS: Self = Self(Self::FROM_VM, 5);
+    /// Accepts replies before they are recorded as flows. It would bypass outbound rules.
+    pub(super) const UNRECORDED: Self = Self(Self::FROM_VM, 8);
     pub(super) const UNTAG: Self = Self(Self::TO_VM, 11);
     pub(super) const SOURCES: Self = Self(Self::TO_VM, 12);
-    pub(super) const REPLIES: Self = Self(Self::TO_VM, 13);
-    pub(super) const RULES: Self = Self(Self::TO_VM, 14);
-    pub(super) const DENY: Self = Self(Self::TO_VM, 15);
+    /// Follows the rules while no flows are tracked. A released version knows no later stage.
+    pub(super) const DENY_UNTRACKED: Self = Self(Self::TO_VM, 15);
+
+    pub(super) const INBOUND: RuleStages = RuleStages::at(Self::TO_VM, [10, 13, 14, 17, 18, 19]);
+    /// The last ones of their hook, because a program that accepts a frame skips the others.
+    pub(super) const OUTBOUND: RuleStages = RuleStages::at(Self::FROM_VM, [21, 22, 23, 24, 25, 26]);
+
     pub(crate) const FROM_TUNNEL: Self = Self(Self::FROM_VM, 4);
     pub(crate) const TO_TUNNEL: Self = Self(Self::TO_VM, 16);
+    /// The ingress of a macvlan, and that of the bridge.
+    pub(crate) const FROM_LAN: Self = Self(Self::FROM_VM, 6);
+    pub(crate) const TO_LAN: Self = Self(Self::FROM_VM, 7);
+}
+
+/// The stages of security groups in one direction, in their order.
+pub(super) struct RuleStages {
+    /// Records UDP flows for the other direction.
+    pub(super) record: Stage,
+    /// Accepts what needs no rule.
+    pub(super) exempt: Stage,
+    pub(super) rules: Stage,
+    /// Drops all but the replies to recorded flows.
+    pub(super) gate: Stage,
+    /// Accepts those if a rule of the other direction still allows their flow.
+    pub(super) replies: Stage,
+    pub(super) deny: Stage,
+}
+
+impl RuleStages {
+    const fn at(hook: u32, [record, exempt, rules, gate, replies, deny]: [u16; 6]) -> Self {
+        Self {
+            record: Stage(hook, record),
+            exempt: Stage(hook, exempt),
+            rules: Stage(hook, rules),
+            gate: Stage(hook, gate),
+            replies: Stage(hook, replies),
+            deny: Stage(hook, deny),
+        }
+    }
 }
 
 /// A network interface in this thread's namespace.
@@ -81,6 +121,34 @@ impl Link {
 
     pub(super) fn delete(&self) -> io::Result<()> {
         self.request(RTM_DELLINK, 0, &[0, self.index, 0, 0], &[])
+    }
+
+    pub(crate) const fn index(&self) -> u32 {
+        self.index
+    }
+
+    pub(crate) fn set_up(&self) -> io::Result<()> {
+        self.request(RTM_SETLINK, 0, &[0, self.index, IFF_UP, IFF_UP], &[])
+    }
+
+    pub(super) fn set_mtu(&self, bytes: u32) -> io::Result<()> {
+        let mtu = attribute(IFLA_MTU, &bytes.to_ne_bytes());
+        self.request(RTM_SETLINK, 0, &[0, self.index, 0, 0], &[mtu])
+    }
+
+    /// Whether `stage` has a program.
+    pub(super) fn has(&self, stage: Stage) -> io::Result<bool> {
+        let fields = self.filter_fields(stage, 1).map(u32::to_ne_bytes);
+        found(
+            crate::tunnel::netlink::request(None, RTM_GETTFILTER, 0, fields.as_flattened())
+                .map(drop),
+        )
+    }
+
+    /// A `struct tcmsg`.
+    fn filter_fields(&self, Stage(hook, priority): Stage, handle: u32) -> [u32; 5] {
+        let priority_and_protocol = u32::from(priority) << 16 | u32::from(ETH_P_ALL.to_be());
+        [0, self.index, handle, hook, priority_and_protocol]
     }
 
     pub(super) fn set_group(&self, group: u32) -> io::Result<()> {
@@ -156,12 +224,11 @@ impl Link {
         &self,
         request: u16,
         flags: u16,
-        Stage(hook, priority): Stage,
+        stage: Stage,
         handle: u32,
         options: &[u8],
     ) -> io::Result<()> {
-        let priority_and_protocol = u32::from(priority) << 16 | u32::from(ETH_P_ALL.to_be());
-        let filter = [0, self.index, handle, hook, priority_and_protocol];
+        let filter = self.filter_fields(stage, handle);
         self.request(
             request,
             flags,

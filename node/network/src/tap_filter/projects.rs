@@ -20,6 +20,8 @@ use crate::nat::HOST;
 pub struct Subnet {
     blocks: [(IpAddr, u8); 2],
     mask: u16,
+    /// The bits of a MAC address's end that are the VM's number.
+    mac_mask: u16,
     hosts: Numbers,
 }
 
@@ -42,17 +44,28 @@ impl Subnet {
                 (block6.into(), length6),
             ],
             mask: !range.mask().to_bits() as u16,
+            mac_mask: u16::MAX,
             // The gateway has number 0 in IPv6, and 1 in IPv4.
             hosts: Numbers::of(nodes.chain([0, 1])),
         }
     }
 
-    /// The packet is from the gateway or a node.
-    pub(super) fn is_from_host(&self) -> Condition {
+    /// The subnet of a separate network.
+    #[must_use]
+    pub fn separate(range: Range) -> Self {
+        let subnet = Self::new(range, &BTreeSet::new());
+        Self {
+            mac_mask: subnet.mask,
+            ..subnet
+        }
+    }
+
+    /// The gateway or a node is at this end of the packet.
+    pub(super) fn is_host(&self, end: End) -> Condition {
         let each = self
-            .numbers(End::Source)
+            .numbers(end)
             .map(|(case, field)| All(vec![case, Among(field, self.hosts.clone())]));
-        All(vec![at(End::Source.mac(), HOST), Any(each.into())])
+        All(vec![at(end.mac(), HOST), Any(each.into())])
     }
 
     /// For each IP version: whether the address is in the subnet, and its number there.
@@ -65,7 +78,7 @@ impl Subnet {
 }
 
 impl End {
-    const fn mac(self) -> u32 {
+    pub(super) const fn mac(self) -> u32 {
         match self {
             Self::Source => 6,
             Self::Destination => 0,
@@ -112,12 +125,10 @@ pub(super) fn sources(
     subnet: &Subnet,
     members: &BTreeSet<u16>,
 ) -> Vec<Vec<Instruction>> {
-    // A broadcast DHCP reply has the name of its VM. The offset is that of `chaddr` (RFC 2131).
-    let own_lease = implies(All(vec![is_multicast(), is_udp_to(68)]), at(L3 + 56, mac));
     split(subnet, members, |allowed| {
         All(vec![
             is_for(mac),
-            own_lease.clone(),
+            own_lease(mac),
             peer_among(End::Source, subnet, allowed),
         ])
     })
@@ -156,7 +167,10 @@ pub(super) fn destinations(subnet: &Subnet, members: &BTreeSet<u16>) -> Vec<Vec<
 
 /// The peer has one of the numbers, or is outside the subnet.
 fn peer_among(end: End, subnet: &Subnet, allowed: Numbers) -> Condition {
-    let direct = (not(at(end.mac(), HOST)), Field::At(end.mac() + 4, u16::MAX));
+    let direct = (
+        not(at(end.mac(), HOST)),
+        Field::At(end.mac() + 4, subnet.mac_mask),
+    );
     let cases = [direct].into_iter().chain(subnet.numbers(end)).collect();
     not(Select(
         cases,
@@ -183,11 +197,16 @@ fn split(
         .into()
 }
 
-fn is_multicast() -> Condition {
+/// A broadcast DHCP reply has the name of its VM. The offset is that of `chaddr` (RFC 2131).
+pub(super) fn own_lease(mac: [u8; 6]) -> Condition {
+    implies(All(vec![is_multicast(), is_udp_to(68)]), at(L3 + 56, mac))
+}
+
+pub(super) fn is_multicast() -> Condition {
     not(Clear(0, 0x0100))
 }
 
-fn is_udp_to(port: u16) -> Condition {
+pub(super) fn is_udp_to(port: u16) -> Condition {
     All(vec![
         is(EtherType::IPV4),
         at(L3, [0x45]),

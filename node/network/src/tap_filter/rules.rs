@@ -63,6 +63,15 @@ fn ipv6(mac: [u8; 6], own: &[Ipv4Addr]) -> Condition {
             own_ipv6(L3 + 48, mac, own),
         ),
     ]);
+    All(vec![
+        Any(vec![own_ipv6(L3 + 8, mac, own), at(L3 + 8, [0; 16])]),
+        implies(next_is(IpNumber::IPV6_ICMP), own_icmp),
+        not(may_hide_discovery()),
+    ])
+}
+
+/// An extension header could hide neighbor discovery, which is valid only with this hop limit.
+pub(super) fn may_hide_discovery() -> Condition {
     let extensions = [
         IpNumber::IPV6_HEADER_HOP_BY_HOP,
         IpNumber::IPV6_ROUTE_HEADER,
@@ -70,12 +79,8 @@ fn ipv6(mac: [u8; 6], own: &[Ipv4Addr]) -> Condition {
         IpNumber::AUTHENTICATION_HEADER,
         IpNumber::IPV6_DESTINATION_OPTIONS,
     ];
-    All(vec![
-        Any(vec![own_ipv6(L3 + 8, mac, own), at(L3 + 8, [0; 16])]),
-        implies(next_is(IpNumber::IPV6_ICMP), own_icmp),
-        // An extension header could hide neighbor discovery, which is valid only with this hop limit.
-        implies(at(L3 + 7, [255]), not(Any(extensions.map(next_is).into()))),
-    ])
+    let is_extended = Any(extensions.map(|protocol| at(L3 + 6, [protocol.0])).into());
+    All(vec![at(L3 + 7, [255]), is_extended])
 }
 
 fn own_ipv4(offset: u32, own: &[Ipv4Addr]) -> Condition {

@@ -9,7 +9,9 @@ use proptest::collection::{btree_set, vec};
 use proptest::prelude::*;
 
 use super::bpf::{self, ACCEPT, CONTINUE, Instruction};
-use super::{Isolation, Rules, Source, Subnet, groups};
+use super::groups::Part;
+use super::projects::End;
+use super::{Isolation, Rules, Source, Subnet, exempt, groups};
 use crate::nat::host_mac;
 use crate::{Range, mac, prefix6};
 
@@ -131,6 +133,10 @@ fn verdict(programs: &[Vec<Instruction>], frame: &[u8]) -> u32 {
         .unwrap_or(CONTINUE)
 }
 
+fn untracked(rules: &Rules) -> Vec<Instruction> {
+    exempt::inbound(false, Some(exempt::client_ports(rules)))
+}
+
 fn ip(range: Range, number: u16) -> Ipv4Addr {
     Ipv4Addr::from_bits(range.gateway().to_bits() - 1 + u32::from(number))
 }
@@ -191,7 +197,7 @@ proptest! {
 
     #[test]
     fn security_groups_accept_what_the_model_accepts(rules in rules(), packets in vec(packets(), 300)) {
-        let programs = Vec::from_iter([groups::replies(&rules)].into_iter().chain(groups::programs(&rules)));
+        let programs = Vec::from_iter([untracked(&rules)].into_iter().chain(groups::programs(&rules, End::Source, Part::Requests)));
         for packet in packets {
             let frame = packet.frame();
             prop_assert_eq!(verdict(&programs, &frame) == ACCEPT, packet.is_accepted(&rules), "{:?}", packet);
@@ -242,7 +248,9 @@ fn a_packet_is_not_compared_with_every_source_address() {
                 };
                 (source, BTreeSet::from([Traffic::Udp(number, number)]))
             }));
-            let program = groups::programs(&rules).next().unwrap();
+            let program = groups::programs(&rules, End::Source, Part::Requests)
+                .next()
+                .unwrap();
             let costs = numbers.map(|number| {
                 let addresses = [ip(range, number), ip(range, 5)];
                 let mut packet = Packet::udp([mac(number), mac(5)], addresses, number);
@@ -289,7 +297,7 @@ fn any_number_of_services_on_client_ports_fits_in_a_program() {
         let ports = (32768..=u16::MAX)
             .step_by(step)
             .map(|port| Traffic::Udp(port, port));
-        let length = groups::replies(&[(Source::Any, ports.collect())].into()).len();
+        let length = untracked(&[(Source::Any, ports.collect())].into()).len();
         assert!(length <= bpf::MAX_INSTRUCTIONS, "{step}: {length}");
     }
 }

@@ -8,7 +8,6 @@
 //! The bridge sees only the port, so traffic can change paths at any moment. A node's frames take the shortcut only while
 //! it has a lease, which a probe renews.
 
-mod assembler;
 mod devices;
 mod entries;
 pub(crate) mod netlink;
@@ -110,6 +109,8 @@ struct Known {
     cookies: HashMap<NodeId, u64>,
     routes: BTreeMap<NodeId, [u8; route::BYTES]>,
     is_sending: bool,
+    /// See [`Places::largest_mtu`].
+    largest_mtu: u16,
 }
 
 /// Whether this host has the bridge of `owner`, and the forwarder's `port`.
@@ -280,8 +281,9 @@ impl Tunnel {
                 .retain(|inner| wanted.contains(&inner))
                 .map_err(failed("remove a WireGuard peer"))?;
         }
+        let largest_mtu = lock(&self.known).largest_mtu.into();
         let working = self
-            .renew_leases(device(BRIDGE)?.mtu)
+            .renew_leases(device(BRIDGE)?.mtu.max(largest_mtu))
             .map_err(failed("send a probe"))?;
         self.take_over_sending()?;
         Ok(working)
@@ -322,6 +324,7 @@ impl Tunnel {
     /// Returns whether a VM has changed.
     fn update(&self, places: &Places) -> io::Result<bool> {
         let mut known = lock(&self.known);
+        known.largest_mtu = places.largest_mtu();
         let mut peers = peers(places, self.me);
         peers.retain(|node| !entries::is_suspended(places, *node));
         self.retain_routes(&mut known, |node| peers.contains(&node))?;

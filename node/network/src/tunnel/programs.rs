@@ -5,40 +5,29 @@
 
 use std::os::fd::RawFd;
 
-use super::assembler::Operand::{In, Map, Pointer, Value};
-use super::assembler::Size::{self, U8, U16, U32, U64};
-use super::assembler::Test::{Different, Equal, Less};
-use super::assembler::{Address, Assembler, Label, Register};
 use super::entries::{guest, route};
 use super::{INNER_PREFIX, LEASE, VNI};
 use crate::Range;
+use crate::assembler::Operand::{In, Map, Pointer, Value};
+use crate::assembler::Size::{self, U8, U16, U32, U64};
+use crate::assembler::Test::{Different, Equal, Less};
+use crate::assembler::helper::{
+    LOOKUP, READ_TUNNEL_KEY, REDIRECT, REPLACE_CHECKSUM, SET_TUNNEL_KEY,
+};
+use crate::assembler::{
+    Address, Assembler, CONTINUE, DROP, Label, R0, R1, Register, SKB, STACK, VLAN_PRESENT,
+};
 
-// `linux/bpf.h`: helpers, their flags, and a field of `struct __sk_buff`.
-const LOOKUP: i32 = 1;
-const NOW_NS: i32 = 5;
-const STORE_BYTES: i32 = 9;
-const REPLACE_CHECKSUM: i32 = 11;
-const READ_TUNNEL_KEY: i32 = 20;
-const SET_TUNNEL_KEY: i32 = 21;
-const REDIRECT: i32 = 23;
-const LOAD_BYTES: i32 = 26;
+// Flags of helpers (`linux/bpf.h`).
 const TO_INGRESS: i32 = 1;
 const KEY_IS_IPV6: i32 = 1;
-const VLAN_PRESENT: i16 = 20;
-/// `TC_ACT_UNSPEC` and `TC_ACT_SHOT`.
-const CONTINUE: i32 = -1;
-const DROP: i32 = 2;
 
-const R0: Register = Register(0);
-const R1: Register = Register(1);
 const R3: Register = Register(3);
 const R4: Register = Register(4);
-const SKB: Register = Register(6);
 /// The map entries of both VMs and of the other node.
 const SOURCE: Register = Register(7);
 const DESTINATION: Register = Register(8);
 const ROUTE: Register = Register(9);
-const STACK: Register = Register(10);
 
 const L3: i16 = 14;
 const TCP: i32 = 6;
@@ -90,7 +79,7 @@ pub(super) fn to_tunnel(wiring: Wiring) -> Vec<[u8; 8]> {
             p.require_same(U16, in_frame, in_entry);
         }
         p.look_up(ROUTE, wiring.routes, (DESTINATION, guest::ROUTE));
-        p.now_ms();
+        p.code.now_ms();
         p.code.load(U64, R1, (ROUTE, route::EXPIRY_MS));
         p.code.compare(R1, Less, R0, p.reject);
         p.clamp_mss(version);
@@ -182,23 +171,20 @@ struct Program {
 
 impl Program {
     fn new(wiring: Wiring) -> Self {
-        let mut code = Assembler::default();
+        let mut code = Assembler::classifier();
         let reject = code.label();
-        code.set(SKB, In(R1));
         let mut program = Self {
             code,
             wiring,
             reject,
         };
-        program.require(U32, (SKB, VLAN_PRESENT), 0);
+        program.require(U32, VLAN_PRESENT, 0);
         program.read(0, frame(0), V4.l4);
         program
     }
 
     fn finish(mut self, rejected: i32) -> Vec<[u8; 8]> {
-        self.code.bind(self.reject);
-        self.code.set(R0, Value(rejected));
-        self.code.exit();
+        self.code.exit_at(self.reject, rejected);
         self.code.finish()
     }
 
@@ -293,7 +279,7 @@ impl Program {
         self.write(L3, frame(L3), 1);
         self.send();
         self.code.bind(returned);
-        self.now_ms();
+        self.code.now_ms();
         self.code.add(R0, LEASE.as_millis() as i32);
         self.code.store(U64, (ROUTE, route::EXPIRY_MS), R0);
     }
@@ -321,11 +307,6 @@ impl Program {
         self.code.exit();
     }
 
-    fn now_ms(&mut self) {
-        self.code.call(NOW_NS, &[]);
-        self.code.divide(R0, 1_000_000);
-    }
-
     fn look_up(&mut self, to: Register, map: RawFd, key: Address) {
         self.code.call(LOOKUP, &[Map(map), Pointer(key)]);
         self.code.jump_if(R0, Equal, 0, self.reject);
@@ -333,34 +314,17 @@ impl Program {
     }
 
     fn read(&mut self, offset: i16, to: Address, length: i16) {
-        self.call(
-            LOAD_BYTES,
-            &[
-                In(SKB),
-                Value(offset.into()),
-                Pointer(to),
-                Value(length.into()),
-            ],
-        );
+        self.code
+            .read(Value(offset.into()), to, length.into(), self.reject);
     }
 
     fn write(&mut self, offset: i16, from: Address, length: i32) {
-        self.call(
-            STORE_BYTES,
-            &[
-                In(SKB),
-                Value(offset.into()),
-                Pointer(from),
-                Value(length),
-                Value(0),
-            ],
-        );
+        self.code
+            .write(Value(offset.into()), from, length, self.reject);
     }
 
-    /// Calls a helper that returns 0 for success.
-    fn call(&mut self, helper: i32, arguments: &[super::assembler::Operand]) {
-        self.code.call(helper, arguments);
-        self.code.jump_if(R0, Different, 0, self.reject);
+    fn call(&mut self, helper: i32, arguments: &[crate::assembler::Operand]) {
+        self.code.try_call(helper, arguments, self.reject);
     }
 
     fn copy(&mut self, size: Size, to: Address, from: Address) {

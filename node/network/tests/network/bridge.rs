@@ -4,11 +4,11 @@ use std::net::{SocketAddr, SocketAddrV6, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
 
-use godwit_network::{Config, FirewallWatch, NatNetwork, NetworkError, Protocol, Publish};
+use godwit_network::{Config, FirewallWatch, NatNetwork, NetworkError, Obstacle};
 use godwit_testkit::until;
 use socket2::{Domain, Socket, Type};
 
-use crate::world::{GUEST, HOST, OUTSIDE, Web, World, guest_address, web_port};
+use crate::world::{HOST, OUTSIDE, Web, World, guest_address, publish, served, web_port};
 
 /// All that a network may change.
 const STATE: &str = "ip -o link show; ip rule show; ip -6 rule show; ip route show table all | grep -v fe80 || true; ip address show dev eth0 scope global; nft list ruleset
@@ -31,7 +31,7 @@ fn a_network_is_opened_twice_and_leaves_nothing() {
     let first = world.host.run(|| {
         let network = NatNetwork::open(world.config()).unwrap();
         assert!(network.warnings().is_empty(), "{:?}", network.warnings());
-        assert_eq!(network.publish(&[web_port()]).unwrap(), []);
+        assert!(network.publish(&served(&[web_port()])).unwrap().is_empty());
         network
     });
     drop(first);
@@ -39,7 +39,7 @@ fn a_network_is_opened_twice_and_leaves_nothing() {
     assert!(opened.contains("godwit0"));
     assert!(opened.contains(&format!("tcp . 8080 : {} . 80", guest_address())));
     let link = world.host.sh("ip link show godwit0");
-    assert!(link.contains("mtu 1450"), "as the uplink's: {link}");
+    assert!(link.contains("mtu 1450"), "as the network's: {link}");
 
     world.open_network().unwrap();
     assert_eq!(world.host.sh(STATE), opened);
@@ -171,9 +171,14 @@ fn servers_are_right_until_the_host_changes() {
     assert!(!network.is_served_by(&servers), "a new bridge has none");
     let again = || world.open_network().unwrap();
     assert!(again().is_served_by(&servers));
-    world.host.sh("ip link set eth0 mtu 1400");
-    assert!(!again().is_served_by(&servers));
-    world.host.sh("ip link set eth0 mtu 1450");
+    let smaller = || {
+        NatNetwork::open(Config {
+            mtu: 1400,
+            ..world.config()
+        })
+        .unwrap()
+    };
+    assert!(!world.host.run(smaller).is_served_by(&servers));
     assert!(again().is_served_by(&servers), "as it was");
     let way_out = world.host.sh("ip -6 route show default");
     world.host.sh("ip -6 route delete default");
@@ -189,21 +194,19 @@ fn servers_are_right_until_the_host_changes() {
     assert!(servers.failures().is_empty(), "{:?}", servers.failures());
 
     drop(servers);
-    // A server that listens everywhere leaves no room for another.
-    let servers = world.host.run(|| {
+    // Beside a server that listens everywhere, queries are redirected to another port.
+    let (_other, servers) = world.host.run(|| {
         let _in_runtime = runtime.enter();
         // The runtime closes the sockets of what was dropped a moment later.
         let bind = || std::net::UdpSocket::bind("0.0.0.0:53");
-        let _other = until("the port is free", bind);
-        again().serve(Arc::new(Web))
+        (
+            until("the port is free", bind),
+            again().serve(Arc::new(Web)),
+        )
     });
-    let [failure] = servers.failures() else {
-        panic!("{:?}", servers.failures());
-    };
-    let text = failure.coded().to_string();
-    assert!(text.contains("cannot serve DNS on godwit0"), "{text}");
-    assert!(text.contains("other server"), "{text}");
-    assert!(!again().is_served_by(&servers));
+    assert!(servers.failures().is_empty(), "{:?}", servers.failures());
+    world.configure_guest();
+    assert!(crate::guests::ask_gateway(&world.guest, "web").is_some());
 }
 
 #[test]
@@ -212,11 +215,11 @@ fn a_range_that_the_host_uses_is_refused_with_a_free_one() {
     for (script, interface) in [
         ("ip address add 10.86.3.1/24 dev eth0", "eth0"),
         (
-            "ip address flush dev eth0 to 10.86.0.0/16; ip route add 10.0.0.0/9 dev eth0",
+            "ip address flush dev eth0 to 10.86.0.0/16; ip route add 10.86.0.0/17 dev eth0",
             "eth0",
         ),
         (
-            "ip route delete 10.0.0.0/9; ip route add blackhole 10.86.0.0/15",
+            "ip route delete 10.86.0.0/17; ip route add blackhole 10.86.0.0/16",
             "blackhole",
         ),
     ] {
@@ -226,6 +229,16 @@ fn a_range_that_the_host_uses_is_refused_with_a_free_one() {
         assert!(text.contains(interface), "{text}");
         assert!(text.contains("--bridge"), "{text}");
     }
+    // A VPN's wider route loses to the bridge's.
+    world
+        .host
+        .sh("ip route delete 10.86.0.0/16; ip route add 10.0.0.0/8 dev eth0");
+    assert!(world.open_network().unwrap().impairments().is_empty());
+    world.host.sh("ip route add 10.86.7.0/24 dev eth0");
+    let impaired = world.open_network().unwrap();
+    assert!(
+        matches!(impaired.impairments(), [one] if !one.is_down && one.text.contains("10.86.7.0/24"))
+    );
 }
 
 #[test]
@@ -289,24 +302,30 @@ fn ports_that_the_host_uses_stay_the_host_s() {
     world.host.run(|| {
         let _ssh = std::net::TcpListener::bind((HOST, 22)).unwrap();
         let network = NatNetwork::open(world.config()).unwrap();
-        let port = |protocol, host_port| Publish {
-            protocol,
-            host_port,
-            guest_port: GUEST,
-            ..web_port()
-        };
-        let (ssh, dns) = (port(Protocol::Tcp, 22), port(Protocol::Udp, 22));
-        let six = Publish {
-            guest: "fd00::5".parse().unwrap(),
-            ..port(Protocol::Tcp, 80)
-        };
-        let left_out = network.publish(&[ssh, dns, dns, six]).unwrap();
-        assert_eq!(left_out, [ssh, dns]);
+        let port = |text| publish(text, guest_address());
+        let six = publish("[::]:80:5", "fd00::5".parse::<std::net::IpAddr>().unwrap());
+        let all = [
+            port("22:5"),
+            port("22:5/udp"),
+            port("21-23/udp"),
+            six,
+            port("192.0.2.99:81"),
+        ];
+        let left_out = network.publish(&served(&all)).unwrap();
+        let expected = [
+            ((0, Obstacle::Host), 22),
+            ((2, Obstacle::Entry(1)), 22),
+            ((4, Obstacle::NoAddress), 81),
+        ];
+        assert_eq!(
+            left_out,
+            expected.map(|(key, port)| (key, vec![port])).into()
+        );
         let map = world.host.sh("nft list map inet godwit published4");
         assert!(map.contains("udp . 22") && !map.contains("tcp"), "{map}");
         let map = world.host.sh("nft list map inet godwit published6");
         assert!(map.contains("tcp . 80 : fd00::5 . 5"), "{map}");
-        assert_eq!(network.publish(&[]).unwrap(), []);
+        assert!(network.publish(&served(&[])).unwrap().is_empty());
         let map = world.host.sh("nft list map inet godwit published4");
         assert!(!map.contains("elements"), "{map}");
     });

@@ -7,13 +7,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use godwit_network::tap_filter::{
-    Isolation, Policy, Rules, Source, Subnet, prevent_spoofing, remove_old_filter,
+    Isolation, Policy, Rules, Source, Subnet, Tracking, prevent_spoofing, remove_old_filter,
 };
 use godwit_network::{BRIDGE, Range, address, mac, prefix6};
 use godwit_proto::cluster::Traffic;
 use godwit_testkit::until;
 
-use crate::guests::{ask_gateway, dhcp, dhcp_client, is_silent, message};
+use crate::guests::{ask_gateway, dhcp, dhcp_client, is_silent, message, receive};
 use crate::world::{Namespace, OUTSIDE, STRANGER, World, say_skipped};
 
 /// How long to wait for a packet that must arrive, and for one that must not.
@@ -67,7 +67,7 @@ fn unrelated(
 
 /// Checks whether a datagram, large enough for three fragments, arrives in one direction.
 #[track_caller]
-fn check(from: &Namespace, to: &Namespace, address: IpAddr, port: u16, expected: bool) {
+pub(crate) fn check(from: &Namespace, to: &Namespace, address: IpAddr, port: u16, expected: bool) {
     let [server, client] = [(to, port), (from, 0)].map(|(at, port)| {
         // A socket of an earlier check stays bound while another test starts a process.
         let bind = || UdpSocket::bind((Ipv6Addr::UNSPECIFIED, port));
@@ -216,6 +216,31 @@ fn a_security_group_admits_only_its_rules_and_keeps_established_connections() {
 }
 
 #[test]
+fn a_steady_udp_client_is_cut_off_when_its_rule_is_removed() {
+    let Some(world) = World::new() else { return };
+    let _network = world.open();
+    let vms = [10, 11].map(|number| world.host.attach(BRIDGE, number));
+    let [server, client] = vms
+        .each_ref()
+        .map(|at| at.run(|| UdpSocket::bind("0.0.0.0:7").unwrap()));
+    let allow = |traffic| {
+        let policy = Policy {
+            tracking: Tracking::On,
+            ..allowing([(Source::Any, traffic)])
+        };
+        apply(&world.host, 10, &policy);
+        client.send_to(b"request", (ips(10)[0], 7)).unwrap();
+    };
+    allow(Traffic::Udp(7, 7));
+    server
+        .send_to(b"reply", receive(&server).unwrap().1)
+        .unwrap();
+    receive(&client).unwrap();
+    allow(Traffic::Icmp);
+    assert!(is_silent(&server));
+}
+
+#[test]
 fn the_kernel_takes_the_largest_security_groups_on_a_tap_from_a_version_without_them() {
     let Some(world) = World::new() else { return };
     let _network = world.open();
@@ -304,7 +329,9 @@ fn throughput_with_100_rules() {
     let own = [Traffic::Tcp(5000, 5000), Traffic::Udp(5000, 5000)]
         .map(|traffic| (Source::Block(from, 32), traffic));
     let others = unrelated(49, Traffic::Tcp).chain(unrelated(49, Traffic::Udp));
-    let policies = [Policy::default(), allowing(others.chain(own))];
+    let mut filtered = allowing(others.chain(own));
+    (filtered.outbound, filtered.tracking) = (filtered.rules.clone(), Tracking::On);
+    let policies = [Policy::default(), filtered];
     let listener = server.run(|| TcpListener::bind((to, 5000)).unwrap());
     let sink = server.run(|| UdpSocket::bind((to, 5000)).unwrap());
     let mut stream = client.run(|| TcpStream::connect((to, 5000)).unwrap());
@@ -347,7 +374,7 @@ fn throughput_with_100_rules() {
             values[values.len() / 2]
         });
         println!(
-            "{name}, {size} bytes, medians: {none:.2} Gbit/s without rules, {rules:.2} with 100, ratio {ratio:.3}x"
+            "{name}, {size} bytes, medians: {none:.2} Gbit/s without rules, {rules:.2} with 100 each way, ratio {ratio:.3}x"
         );
     }
 }

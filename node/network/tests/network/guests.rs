@@ -13,7 +13,9 @@ use socket2::{Domain, Socket, Type};
 use tokio::io::AsyncWriteExt;
 use tokio::runtime::Runtime;
 
-use crate::world::{GUEST, HOST, Namespace, OUTSIDE, World, guest_address, say_skipped, web_port};
+use crate::world::{
+    GUEST, HOST, Namespace, OUTSIDE, World, guest_address, say_skipped, served, web_port,
+};
 
 const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 86, 0, 1);
 /// What the resolver outside answers to everything.
@@ -372,8 +374,8 @@ fn a_guest_reaches_the_outside_and_is_reached_by_published_ports_alone() {
     let _web = tell(&world.guest, inside);
     let published = SocketAddr::from((HOST, 8080));
     assert!(is_blocked(&world.outside, published));
-    let publish = || network.publish(&[web_port()]).unwrap();
-    assert_eq!(world.host.run(publish), []);
+    let publish = || network.publish(&served(&[web_port()])).unwrap();
+    assert!(world.host.run(publish).is_empty());
     let neighbour = world.neighbour();
     // The guest sees who comes, but for neighbours and the host's loopback address.
     for (client, address, expected) in [
@@ -414,4 +416,21 @@ fn guests_reach_the_host_s_other_networks_and_nobody_else_does() {
     world.host.sh("nft flush chain inet godwit forwarded");
     assert_eq!(told(&world.outside, server).unwrap(), OUTSIDE.to_string());
     drop(network);
+}
+
+#[test]
+fn the_gateway_names_an_address_only_to_those_who_may_know_it() {
+    let Some(world) = World::new() else { return };
+    let _network = world.open();
+    let askers = [6, crate::world::STRANGER.octets()[3].into()]
+        .map(|number| world.host.attach(godwit_network::BRIDGE, number));
+    let mut reverse = query("5.0.86.10.in-addr.arpa");
+    let kind = reverse.len() - 3;
+    reverse[kind] = 12;
+    let [known, hidden] = askers.map(|at| at.run(|| ask_udp(GATEWAY.into(), &reverse)).unwrap());
+    assert!(
+        known.ends_with(b"\x03web\x06godwit\x08internal\0"),
+        "{known:?}"
+    );
+    assert_eq!(outcome(&hidden), (3, None));
 }

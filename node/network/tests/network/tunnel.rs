@@ -8,13 +8,11 @@ use std::time::Duration;
 use etherparse::PacketBuilder;
 use godwit_network::mesh::{Placed, Places};
 use godwit_network::tunnel::{self, Tunnel, VXLAN_PORT, WIREGUARD_PORT};
-use godwit_network::{
-    BRIDGE, Config, NatNetwork, Protocol, Publish, Range, address, mac, nodes, prefix6,
-};
+use godwit_network::{BRIDGE, Config, NatNetwork, Range, address, mac, nodes, prefix6};
 use godwit_proto::id::NodeId;
 
 use crate::namespace::mac_text;
-use crate::world::{Namespace, say_skipped};
+use crate::world::{Namespace, publish, say_skipped, served};
 
 const PORT: &str = "port";
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -39,6 +37,7 @@ fn vm(index: usize) -> Placed {
         homes: Vec::new(),
         is_next_standby: false,
         left: None,
+        access: godwit_network::mesh::Access::default(),
     }
 }
 
@@ -270,16 +269,12 @@ fn the_tunnel_admits_only_the_frames_of_a_members_own_vms() {
 #[test]
 fn a_vm_publishes_the_tunnels_ports_and_gets_none_of_its_packets() {
     for pair in [false, true].into_iter().filter_map(Pair::new) {
-        let ports = [WIREGUARD_PORT, VXLAN_PORT].map(|host_port| Publish {
-            protocol: Protocol::Udp,
-            host_port,
-            guest: vm(1).address.into(),
-            guest_port: 7,
-        });
+        let ports = [WIREGUARD_PORT, VXLAN_PORT]
+            .map(|port| publish(&format!("{port}:7/udp"), vm(1).address));
         pair.hosts[1].run(|| {
             let network = NatNetwork::open(Config::new("test")).unwrap();
             network.set_tunnel_peers(&[host_ip(0)].into()).unwrap();
-            assert_eq!(network.publish(&ports).unwrap(), []);
+            assert!(network.publish(&served(&ports)).unwrap().is_empty());
         });
         pair.connect();
         pair.send(true);
@@ -291,9 +286,9 @@ fn a_vm_publishes_the_tunnels_ports_and_gets_none_of_its_packets() {
         };
         let loopback = Ipv4Addr::LOCALHOST.into();
         for port in ports {
-            send(0, (host_ip(0), 0), (host_ip(1), port.host_port));
+            send(0, (host_ip(0), 0), (host_ip(1), port.ports.first));
             pair.expect(true);
-            send(1, (loopback, 0), (loopback, port.host_port));
+            send(1, (loopback, 0), (loopback, port.ports.first));
             pair.expect(true);
         }
         // The port is free here for a stand-in of a peer's WireGuard, and of a client's.

@@ -5,8 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use godwit_network::{
-    Config, Lease, Leases, NatNetwork, NetworkError, Protocol, Publish, Range, Servers, address,
-    mac,
+    Config, Lease, Leases, NatNetwork, NetworkError, Ports, Publish, Range, Servers, address, mac,
 };
 use tokio::runtime::{Builder, Runtime};
 
@@ -102,6 +101,7 @@ impl World {
 
     pub(crate) fn config(&self) -> Config {
         Config {
+            mtu: 1450,
             resolvers: self.resolvers.path().into(),
             ..Config::new("this-cluster")
         }
@@ -186,11 +186,20 @@ pub(crate) fn guest_address() -> Ipv4Addr {
 
 /// A port of the host that leads to port 80 of the guest.
 pub(crate) fn web_port() -> Publish {
+    publish("8080:80", guest_address())
+}
+
+pub(crate) fn publish(ports: &str, guest: impl Into<IpAddr>) -> Publish {
     Publish {
-        protocol: Protocol::Tcp,
-        host_port: 8080,
-        guest: guest_address().into(),
-        guest_port: 80,
+        ports: ports.parse().unwrap(),
+        guest: guest.into(),
+    }
+}
+
+pub(crate) fn served(all: &[Publish]) -> Ports {
+    Ports {
+        served: all.into(),
+        migrated: Vec::new(),
     }
 }
 
@@ -198,6 +207,10 @@ pub(crate) fn web_port() -> Publish {
 pub(crate) struct Web;
 
 impl Leases for Web {
+    fn name_at(&self, address: Ipv4Addr, asker: IpAddr) -> Option<String> {
+        (address == guest_address() && asker != STRANGER).then(|| "web".into())
+    }
+
     fn lease(&self, card: [u8; 6]) -> Option<Lease> {
         (card == mac(GUEST)).then(|| Lease {
             address: guest_address(),

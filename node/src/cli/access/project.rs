@@ -78,6 +78,9 @@ struct Limits {
     /// Maximum size of all volumes, snapshots and images, in bytes or with a K, M, G or T suffix
     #[arg(long, value_name = "SIZE|unlimited", value_parser = parse_size)]
     disk: Option<Limit>,
+    /// Maximum number of LAN addresses of all VMs
+    #[arg(long, value_name = "N|unlimited", value_parser = parse_count)]
+    addresses: Option<Limit>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -99,18 +102,20 @@ impl Command {
                     name: name.clone(),
                     quota: limits.applied_to(Quota::default()),
                 };
-                create(session, name, &request, || {})
+                create(session, name, &request, || {})?;
+                limits.set_addresses(session, name)
             }
             Self::Set { target, limits } => {
                 if *limits == Limits::default() {
                     return Err(usage(
                         "there is nothing to change",
-                        "add --vms, --vcpus, --memory or --disk",
+                        "add --vms, --vcpus, --memory, --disk or --addresses",
                     ));
                 }
                 let name = session.find::<Project>(&target.name, Purpose::End)?;
                 // Never stale, because the other limits are written back.
                 let project = client.show::<Project>(&name).wait()?;
+                limits.set_addresses(session, &project.id)?;
                 let quota = limits.applied_to(project.quota);
                 let call = client.set_quota(&project.id, &quota);
                 session.submit(
@@ -134,6 +139,14 @@ impl Command {
 }
 
 impl Limits {
+    fn set_addresses(&self, session: &Session, project: &str) -> Result<(), CodedError> {
+        if let Some(Limit(limit)) = self.addresses {
+            let limit = limit.map(|limit| u32::try_from(limit).unwrap_or(u32::MAX));
+            session.change(session.client.set_address_limit(project, limit))?;
+        }
+        Ok(())
+    }
+
     fn applied_to(&self, quota: Quota) -> Quota {
         let or = |given: Option<Limit>, old: Option<u64>| given.map_or(old, |limit| limit.0);
         Quota {
@@ -176,13 +189,20 @@ fn quota_usage(project: &Project) -> [String; 4] {
 
 fn facts(project: &Project) -> String {
     let [vms, vcpus, memory, disk] = quota_usage(project);
+    let limit = project
+        .address_limit
+        .map_or_else(|| UNLIMITED.into(), |limit| limit.to_string());
     let facts = Facts::default()
         .add("name", &project.name)
         .add("id", &project.id)
         .add("vms", vms)
         .add("vcpus", vcpus)
         .add("memory", memory)
-        .add("disk", disk);
+        .add("disk", disk)
+        .add(
+            "addresses",
+            format!("{} / {limit}", project.addresses_used.unwrap_or(0)),
+        );
     facts.to_string()
 }
 

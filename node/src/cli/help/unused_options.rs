@@ -137,11 +137,21 @@ impl<'a> Used<'a> {
             // Each value is a device with its settings.
             values.find_map(|device| conflict(device.split(',').filter_map(pair)))
         } else if option.get_long() == Some("publish") {
-            conflict(values.map(|text| {
-                let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
-                let (host, guest) = ports.split_once(':').unwrap_or((ports, ports));
-                (format!("{host}/{protocol}"), guest)
-            }))
+            let ports = Vec::from_iter(values.filter_map(|text| {
+                let port = text
+                    .parse::<godwit_proto::cluster::PortMapping>()
+                    .ok()?
+                    .as_label()?;
+                Some((
+                    format!("{}/{}", port.host_port, port.protocol.name()),
+                    port.guest_port.to_string(),
+                ))
+            }));
+            conflict(
+                ports
+                    .iter()
+                    .map(|(host, guest)| (host.clone(), guest.as_str())),
+            )
         } else {
             None
         }

@@ -21,9 +21,13 @@ A rule is PROTOCOL[:PORT[-PORT]][,from=SOURCE]. The protocol is tcp, udp, icmp o
   nodes               the nodes, from which `godwit vm ssh` and `godwit vm forward` connect
   any                 everyone except the VMs of other projects (the default)
 
+With to= instead of from=, a rule allows outbound traffic. A VM with such a rule can send only what one allows, replies, and
+DHCP and DNS requests to its gateway. any,to=none allows nothing more.
+
 Examples:
   godwit security-group create ssh --allow tcp:22,from=nodes --allow icmp
   godwit security-group create db --guests role=db --allow tcp:5432,from=role=web
+  godwit security-group create updates --allow tcp:443,to=any --allow udp:123,to=192.0.2.1
   godwit security-group set db --allow tcp:8000-8080,from=10.0.0.0/8 --remove tcp:5432,from=role=web";
 
 #[derive(Debug, Subcommand)]
@@ -43,7 +47,7 @@ pub(crate) struct Create {
     /// Apply the group only to VMs with this label, instead of all VMs of the project; repeatable
     #[arg(long, value_name = "KEY=VALUE")]
     guests: Vec<Assignment>,
-    /// Accept this inbound traffic; repeatable
+    /// Allow this traffic; repeatable
     #[arg(long, value_name = "RULE")]
     allow: Vec<InboundRule>,
 }
@@ -113,7 +117,7 @@ impl Set {
 
 impl Managed for SecurityGroup {
     const HELP: Help = Help {
-        about: "Manage security groups, which control the inbound traffic of VMs",
+        about: "Manage security groups, which control the traffic of VMs",
         list: "List security groups",
         delete: "Delete a security group",
         placeholder: "GROUP",

@@ -1,6 +1,5 @@
 //! `godwit vm create`.
 
-use std::num::NonZeroU16;
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -9,7 +8,7 @@ use crate::cli::common::setting_args::{Declared, GlobalOptions, SettingArgs};
 use clap::Args;
 use godwit_client::parse;
 use godwit_proto::api::{CreateGuest, Guest, NewDisk, NewNetworkCard, Node, Written};
-use godwit_proto::cluster::{FeatureLevel, Protocol, PublishedPort};
+use godwit_proto::cluster::{FeatureLevel, PortMapping};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::settings::Setting;
 use serde_json::Value;
@@ -65,9 +64,10 @@ pub(super) struct Create {
         value_name = "NETWORK[,OPTION...]"
     )]
     nets: Vec<NetArg>,
-    /// Forward a host port to the VM (NAT networks only); repeatable. Stored as a label
-    #[arg(long = "publish", value_name = "PORT:GUEST-PORT[/udp]")]
-    published: Vec<PublishArg>,
+    /// Forward a host port to the VM (NAT networks only); repeatable. A range is PORT-LAST. HOST is one address, `[::]` for
+    /// IPv6, or `nodes` for every node. A single port without a host is stored as a label, and others in the setting `ports`
+    #[arg(long = "publish", value_name = "[HOST:]PORT[:GUEST-PORT][/udp]")]
+    published: Vec<PortMapping>,
     /// Add a channel for qemu-guest-agent, which freezes file systems for snapshots and backups, reports addresses and
     /// shuts the VM down [default with --image]
     #[arg(long)]
@@ -210,8 +210,22 @@ impl Create {
         }
         // Any command line, even an empty one, keeps the VM from searching its disks for an OS.
         request.boot.cmdline = (self.payload && !self.disks.is_empty()).then(String::new);
-        let mut request = request.with_settings(&self.settings.values)?;
-        let ports = self.published.iter().map(|port| port.0.clone());
+        let mut values = self.settings.values.clone();
+        let unlabeled = self
+            .published
+            .iter()
+            .filter(|port| port.as_label().is_none());
+        let listed = values
+            .get("ports")
+            .and_then(|list| list.as_str())
+            .map(String::from);
+        let list = Vec::from_iter(listed.into_iter().chain(unlabeled.map(ToString::to_string)));
+        values.insert("ports", list.join(",").into());
+        let mut request = request.with_settings(&values)?;
+        let ports = self
+            .published
+            .iter()
+            .filter_map(|port| Some(port.as_label()?.label()));
         request
             .labels
             .extend(ports.chain(self.stop_grace.map(grace_label)));
@@ -243,33 +257,6 @@ impl FromStr for DiskArg {
             }
         }
         Ok(Self(disk))
-    }
-}
-
-/// A published port, as the label of its guest.
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct PublishArg((String, String));
-
-impl FromStr for PublishArg {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let (ports, protocol) = match text.rsplit_once('/') {
-            None | Some((_, "tcp")) => (text.trim_end_matches("/tcp"), Protocol::Tcp),
-            Some((ports, "udp")) => (ports, Protocol::Udp),
-            Some((_, other)) => return Err(format!("unknown protocol {other:?}; use tcp or udp")),
-        };
-        let port = |text: &str| {
-            let port = text.parse::<NonZeroU16>();
-            port.map_err(|_| format!("{text:?} is not a valid port; use the form 8080:80"))
-        };
-        let (host, guest) = ports.split_once(':').unwrap_or((ports, ports));
-        let published = PublishedPort {
-            protocol,
-            host_port: port(host)?.get(),
-            guest_port: port(guest)?.get(),
-        };
-        Ok(Self(published.label()))
     }
 }
 
@@ -320,18 +307,6 @@ mod tests {
         assert!(disk.0.read_only);
         for text in ["", ",readonly", "root,direct", "root,readonly=1"] {
             assert!(text.parse::<DiskArg>().is_err(), "{text:?}");
-        }
-    }
-
-    #[test]
-    fn a_published_port_is_a_label() {
-        let of = |text: &str| text.parse::<PublishArg>().map(|port| port.0);
-        let label = |key: &str, value: &str| Ok((key.to_owned(), value.to_owned()));
-        assert_eq!(of("8080:80"), label("publish-tcp-8080", "80"));
-        assert_eq!(of("53:5353/udp"), label("publish-udp-53", "5353"));
-        assert_eq!(of("443/tcp"), label("publish-tcp-443", "443"));
-        for text in ["", "0:80", "80:", "80:http", "80:80/sctp", "99999"] {
-            assert!(of(text).is_err(), "{text:?}");
         }
     }
 

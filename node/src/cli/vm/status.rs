@@ -62,7 +62,11 @@ pub(super) fn place(guest: &Guest) -> String {
     }
 }
 
+/// The node's usage has a conflict at once, and its conditions have every cause a few seconds later.
 pub(super) fn port_conflicts(guest: &Guest) -> Option<String> {
+    if !guest.network_warnings.is_empty() {
+        return Some(guest.network_warnings.join("\n"));
+    }
     let ports = &guest.usage.as_ref()?.port_conflicts;
     (!ports.is_empty()).then(|| {
         format!(

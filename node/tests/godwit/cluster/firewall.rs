@@ -97,6 +97,8 @@ fn isolation_and_security_groups_follow_a_vm_through_a_migration_and_a_failover(
 
     let becomes = |expected: bool| {
         cluster.until("the filter changes", |_| {
+            // A reply that crosses the change would open a flow.
+            let socket = UdpSocket::bind("10.86.0.1:0").unwrap();
             answers(&socket, "10.86.0.2:7") == expected
         });
     };

@@ -23,7 +23,12 @@ fn a_new_cluster_avoids_a_routed_subnet_and_another_one_can_be_chosen() {
     };
     run_in("172.29.0");
     let create = |name| format!("network create {name} --nat --subnet 192.168.50.0/24");
-    cluster.refuses(0, &create("second"), 65, "network default");
+    cluster.refuses(
+        0,
+        "network create second --nat --subnet 172.29.7.0/24",
+        65,
+        "network default",
+    );
     cluster.run(0, "network delete default");
     cluster.run(0, &create("default"));
     run_in("192.168.50");

@@ -99,7 +99,9 @@ fn a_nat_network_is_made_by_the_nodes_and_goes_with_its_last_use() {
         cluster.until("only the current tap is left", |_| {
             shell("ip -o link").matches(": gw").count() == 1
         });
-        assert_eq!(shell("tc qdisc").contains("clsact"), anti_spoofing);
+        let filters =
+            shell("tc filter show ingress dev $(ip -o link | grep -o ': gw[^:]*' | cut -c3-)");
+        assert_eq!(filters.contains("pref 1 "), anti_spoofing, "{filters}");
         assert_eq!(shell("ip -o link").contains("group 26487"), isolation);
     };
     has_filters(true, true);

@@ -33,6 +33,7 @@ mod digests;
 mod growth;
 mod health;
 mod migration_resize;
+mod nat;
 mod notify;
 mod operation_records;
 mod origins;
@@ -91,6 +92,7 @@ pub(super) fn records() -> Vec<Sample> {
     samples.extend(restores::records());
     samples.extend(retained::records());
     samples.extend(target_damage::records());
+    samples.extend(nat::records());
     samples.extend(security_groups::records());
     samples.extend(ownerships().map(|(name, owner)| record(name, guest(owner))));
     samples
@@ -349,6 +351,7 @@ fn network() -> Network {
         bridge: "br0".into(),
         subnet: None,
         vlan: None,
+        nat: godwit_proto::cluster::NatOptions::default(),
     }
 }
 

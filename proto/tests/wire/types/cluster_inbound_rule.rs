@@ -15,6 +15,9 @@ fn a_rule_is_read_as_people_type_it_and_printed_in_one_form() {
         ("tcp:80-90,from=0.0.0.0/0", "tcp:80-90,from=0.0.0.0/0"),
         ("tcp,from=192.0.2.7", "tcp,from=192.0.2.7/32"),
         ("tcp:1,from=2001:DB8::/32", "tcp:1,from=2001:db8::/32"),
+        ("tcp:443,to=any", "tcp:443,to=any"),
+        ("udp:53, to=192.0.2.7", "udp:53,to=192.0.2.7/32"),
+        ("any,to=none", "any,to=none"),
         ("any,from=::1", "any,from=::1/128"),
         ("any,from=role=web,a/b=", "any,from=a/b=,role=web"),
     ] {
@@ -23,6 +26,7 @@ fn a_rule_is_read_as_people_type_it_and_printed_in_one_form() {
         assert_eq!(printed.parse(), Ok(rule));
     }
     let expected = InboundRule {
+        is_outbound: false,
         traffic: Traffic::Udp(8000, 8080),
         source: TrafficSource::Block(Ipv4Addr::new(10, 0, 0, 0).into(), 8),
     };

@@ -10,6 +10,7 @@ mod cluster_guest_options;
 mod cluster_guest_preferences;
 mod cluster_inbound_rule;
 mod cluster_meta;
+mod cluster_nat;
 mod cluster_object;
 mod cluster_project_name;
 mod cluster_released_text;

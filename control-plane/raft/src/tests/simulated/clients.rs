@@ -92,6 +92,7 @@ fn command(place: usize, call: Call) -> Command {
             bridge: format!("br{value}"),
             subnet: None,
             vlan: None,
+            nat: godwit_proto::cluster::NatOptions::default(),
         }),
         Call::Delete => Command::Resource(ResourceCommand::DeleteNetwork { id: network() }),
         Call::Put(value) => set(value, None),

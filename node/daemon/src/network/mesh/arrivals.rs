@@ -1,7 +1,7 @@
-//! Tells the host's firewall which VMs have connections that began on other nodes (FWD-09).
+//! Prepares the host for the VMs that are here or about to come: for their connections that began on other nodes (FWD-09),
+//! and for their LAN addresses (NAT-04).
 
 use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,20 +19,22 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 pub(super) async fn follow(
     mut placement: watch::Receiver<Arc<Places>>,
     nat: Arc<NatActivation>,
-    write: impl Fn(&BTreeSet<Ipv4Addr>) -> Result<(), NetworkError> + Clone + Send + 'static,
+    write: impl Fn(&Places) -> Result<(), NetworkError> + Clone + Send + 'static,
 ) {
-    let mut written = None;
+    let (mut written, mut is_checked) = (None, false);
     loop {
         let places = placement.borrow_and_update().clone();
         // Until it is known where VMs are, the table stays as an earlier daemon left it.
         if let Some(table) = nat.table_generation().filter(|_| !places.here().is_empty()) {
-            let (arrived, nics) = (places.arrived(), nics_here(&places));
-            let wanted = Some((table, arrived.clone()));
-            if written != wanted {
+            let (addresses, nics) = (places.lan_addresses(), nics_here(&places));
+            // The host's interfaces may have changed since the last check.
+            let is_due = std::mem::take(&mut is_checked) && !addresses.is_empty();
+            let wanted = Some((table, places.arrived(), addresses));
+            if written != wanted || is_due {
                 // A VM that has just left may be on its way back.
                 nat.retain_prepared(&nics);
                 let write = write.clone();
-                let result = spawn_blocking(move || write(&arrived)).await;
+                let result = spawn_blocking(move || write(&places)).await;
                 if !matches!(result, Ok(Ok(()))) {
                     tracing::debug!(
                         ?result,
@@ -46,7 +48,7 @@ pub(super) async fn follow(
             nat.set_prepared(table, nics);
         }
         tokio::select! {
-            () = nat.table_changed() => {}
+            () = nat.table_changed() => is_checked = true,
             changed = placement.changed() => if changed.is_err() { return },
         }
     }
@@ -82,8 +84,8 @@ mod tests {
         let nat = Arc::new(NatActivation::default());
         // A write ends only when the test takes it.
         let (write, writes) = sync_channel(0);
-        tokio::spawn(follow(placement.subscribe(), nat.clone(), move |guests| {
-            write.send(guests.clone()).unwrap();
+        tokio::spawn(follow(placement.subscribe(), nat.clone(), move |places| {
+            write.send(places.arrived()).unwrap();
             Ok(())
         }));
         let (short, long) = (Duration::from_millis(20), Duration::from_secs(30));

@@ -236,11 +236,10 @@ impl Forwarding {
             return TunnelPlan::default();
         };
         let has_use = places.has_use();
-        let guests = places.guests().filter(|_| has_use);
-        let nodes = guests.flat_map(|guest| guest.at.iter().chain(&guest.next).chain(&guest.homes));
-        let nodes: BTreeSet<_> = nodes.filter(|node| !places.here().contains(node)).collect();
+        let nodes = places.nodes_in_use();
+        let nodes = nodes.difference(places.here()).filter(|_| has_use);
         let peers = self.replica.with_state(|state| {
-            let nodes = nodes.into_iter().filter(|_| state.has_level_4());
+            let nodes = nodes.filter(|_| state.has_level_4());
             nodes
                 .filter_map(|node| Some((*node, self.generations(state, *node)?)))
                 .collect()

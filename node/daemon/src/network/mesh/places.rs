@@ -1,13 +1,15 @@
 //! Where the guests of the NAT network are, by this node's copy of the cluster's state.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use godwit_control_plane::state::State;
-use godwit_network::mesh::{Placed, Places};
-use godwit_network::{Range, nodes};
-use godwit_proto::cluster::{Guest, LeaseState, MigrationPhase, Owner, Window};
+use godwit_network::mesh::{Access, Networks, Placed, Places};
+use godwit_network::{Range, Segment, nodes};
+use godwit_proto::cluster::{
+    FailoverPolicy, Guest, LeaseState, MigrationPhase, NatScope, Owner, PortHost, Window,
+};
 use godwit_proto::id::{GuestId, NodeId, Timestamp};
 use godwit_system::udp::source_toward;
 
@@ -19,6 +21,8 @@ const HOME_TIME: Duration = Duration::from_secs(24 * 3600);
 const LATE: Duration = Duration::from_secs(10);
 /// The most nodes where a guest's connections may have begun.
 const MAX_HOMES: usize = 8;
+/// With more nodes, only a port on every node keeps the network up on all of them.
+const SMALL_CLUSTER: usize = 64;
 
 /// Finds out which nodes run on this host, as on a developer's machine. They share the bridge.
 #[derive(Debug, Default)]
@@ -67,13 +71,18 @@ pub(crate) fn places(state: &State, here: BTreeSet<NodeId>, now: Timestamp) -> P
     for moves in moves.values_mut() {
         moves.sort_by(|one, other| other.cmp(one));
     }
+    let range = Range::of(state.networks());
     let mut taken = BTreeSet::new();
     let mut guests = Vec::new();
     for guest in state.guests() {
         let moves = moves.get(&guest.id).map(Vec::as_slice).unwrap_or_default();
         let takeover = taken_over_from(state, guest, now);
         for (mac, address) in addresses(state, guest) {
-            taken.insert(u16::from_be_bytes([mac[4], mac[5]]));
+            taken.extend(
+                range
+                    .contains(address)
+                    .then(|| u16::from_be_bytes([mac[4], mac[5]])),
+            );
             let (at, next) = whereabouts(guest);
             // While it changes over, nobody knows yet that it has left.
             let mut homes: Vec<_> = next.and(at.first().copied()).into_iter().collect();
@@ -91,15 +100,68 @@ pub(crate) fn places(state: &State, here: BTreeSet<NodeId>, now: Timestamp) -> P
                 is_next_standby: guest.controls.standby.current.is_some(),
                 homes,
                 left: late.map(|(_, node)| *node),
+                access: access(state, guest, mac),
             });
         }
     }
     let mut ages: Vec<_> = state.nodes().map(|n| (n.meta.created, n.id)).collect();
     ages.sort_unstable();
-    let ages = ages.into_iter().map(|(_, node)| node);
-    let range = Range::of(state.networks());
-    let nodes: BTreeMap<_, _> = nodes(range, ages, &taken);
-    Places::new(range, here, nodes, guests)
+    let ages = Vec::from_iter(ages.into_iter().map(|(_, node)| node));
+    let networks = networks(state, &ages, &here);
+    Places::new(range, here, nodes(range, ages, &taken), guests).with_networks(networks)
+}
+
+/// `all` are the nodes, from the oldest on.
+fn networks(state: &State, all: &[NodeId], here: &BTreeSet<NodeId>) -> Networks {
+    let mut found = Networks::default();
+    for network in state
+        .networks()
+        .filter(|network| network.nat_scope().is_some())
+    {
+        if !network.is_separate() {
+            found.mtu = network.nat.mtu;
+            continue;
+        }
+        let range = Range::of_network(network);
+        let addresses = nodes(range, all.iter().copied(), &BTreeSet::new());
+        found.separate.push(Segment {
+            range,
+            is_private: network.nat.scope == NatScope::Private,
+            mtu: network.nat.effective_mtu(),
+            own_address: here.iter().find_map(|node| addresses.get(node)).copied(),
+        });
+        found
+            .nodes
+            .extend(addresses.into_iter().map(|(node, address)| (address, node)));
+    }
+    found
+}
+
+fn access(state: &State, guest: &Guest, mac: [u8; 6]) -> Access {
+    let nic = guest.template.networks.iter().find(|nic| nic.mac == mac);
+    let is_outward = state.outward_nic(guest).is_some_and(|nic| nic.mac == mac);
+    let is_published_everywhere = is_outward
+        && guest
+            .details
+            .ports
+            .iter()
+            .any(|port| port.host == PortHost::AllNodes);
+    // A reverse proxy on any node can then reach a service that may move to any node.
+    let is_ha_service = guest.failover != FailoverPolicy::Never
+        && state.nodes().len() <= SMALL_CLUSTER
+        && guest.port_mappings().next().is_some();
+    Access {
+        is_unfiltered: nic.is_some_and(|nic| !nic.filter.anti_spoofing),
+        needs_all_nodes: is_published_everywhere || is_ha_service,
+        is_published_everywhere,
+        has_ipv6_ports: is_outward
+            && guest
+                .details
+                .ports
+                .iter()
+                .any(|port| port.host.address().is_ipv6()),
+        lan_address: guest.details.address.filter(|_| is_outward),
+    }
 }
 
 /// The old primary's node, while it is alive: after a false suspicion or a crashed process, it still has the NAT state of

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use godwit_control_plane::state::{State, Watch};
 use godwit_network::forwarder::control::Settings;
-use godwit_network::{Config, NatNetwork};
+use godwit_network::{NatNetwork, lan};
 use godwit_proto::cluster::ObjectRef;
 use godwit_proto::id::{ClusterId, NodeId, Revision};
 use godwit_raft::Replica;
@@ -33,9 +33,15 @@ pub(crate) async fn run(
     mesh: Arc<Forwarding>,
     nat_activation: Arc<NatActivation>,
 ) {
-    let config = Config::new(cluster.to_string());
-    let firewall = arrivals::follow(mesh.watch_places(), nat_activation.clone(), move |guests| {
-        NatNetwork::set_arrived(&config, guests)
+    let nat = nat_activation.clone();
+    let firewall = arrivals::follow(mesh.watch_places(), nat_activation.clone(), move |places| {
+        let (config, addresses) = (places.config(cluster.to_string()), places.lan_addresses());
+        NatNetwork::set_arrived(&config, &places.arrived())?;
+        // Reading the host's interfaces would delay every migration.
+        if !addresses.is_empty() || lan::has_links() || nat.faults.has_unserved() {
+            nat.faults.set_unserved(lan::serve(&config, &addresses)?);
+        }
+        Ok(())
     });
     // Routes and holds must not wait for `nft`, which is slow on a busy host.
     tokio::select! {

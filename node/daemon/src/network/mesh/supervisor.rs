@@ -12,6 +12,7 @@ use godwit_network::BRIDGE;
 use godwit_network::forwarder::control::{Connection, Settings};
 use godwit_network::forwarder::{Files, Handover, LANES, Relay, Tunnel};
 use godwit_network::mesh::{Places, Router};
+use godwit_network::tap_filter::allow_any_mtu;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::Revision;
 use godwit_vmm::devices::virtio::net::{make_port_queues, mtu_of, replug_tap};
@@ -98,6 +99,7 @@ impl Supervisor {
         let _ = replug_tap(PORT, BRIDGE);
         self.call(|connection| connection.advertise(router));
         self.repair();
+        let _ = allow_any_mtu(PORT);
     }
 
     /// Stops the forwarder, and removes its tap.
@@ -185,6 +187,12 @@ impl Supervisor {
         }
         if let Some(old) = self.process.replace(new) {
             old.stop();
+            // The old one has passed on only what its version knows of them.
+            if !self.places.here().is_empty() {
+                let (places, settings) =
+                    (self.places.update_from(&Places::default()), self.settings);
+                self.call(|connection| connection.update(places, settings));
+            }
             tracing::info!("the forwarder has been upgraded");
         }
         self.links.changed.notify_one();
@@ -205,6 +213,7 @@ impl Supervisor {
         let queues = make_port_queues(PORT, BRIDGE, LANES as u16);
         let queues = queues
             .map_err(|error| io::Error::other(CodedError::from_error(ErrorCode::Tap, &error)))?;
+        allow_any_mtu(PORT)?;
         let bind = |_| {
             UdpSocket::bind((self.address, 0))
                 .inspect(|socket| enlarge_buffers(socket, SOCKET_BUFFER_BYTES))

@@ -176,7 +176,7 @@ fn interval(window_s: u32) -> Duration {
 impl Reading {
     fn take(guests: &Guests) -> Option<Self> {
         // Their sockets queue only a few messages.
-        drop(guests.bridged_addresses());
+        drop(guests.addresses_in_use());
         let guests = guests.running().into_iter().filter_map(|process| {
             let (run, wait) = counters::vcpu_times(process.pid)?;
             Some((

@@ -3,13 +3,13 @@
 use std::collections::{HashMap, HashSet};
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use godwit_control_plane::state::{State, Watch};
-use godwit_network::tap_filter::{self, Policy};
+use godwit_network::tap_filter::{self, Policy, Tracking};
 use godwit_proto::cluster::{DesiredState, MachineNet, ObjectRef};
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::id::{GuestId, Revision};
+use godwit_proto::id::{Epoch, GuestId, Revision};
 use godwit_raft::Replica;
 use rustix::io::Errno;
 use tokio::sync::watch;
@@ -27,6 +27,9 @@ const PAUSE: Duration = Duration::from_millis(20);
 /// How often to retry if nothing changes.
 const RETRY: Duration = Duration::from_millis(500);
 
+/// How long the tap of a VM that has arrived also takes high ports for replies (FWL-14). An idle flow expires as soon.
+const LEARNING_TIME: Duration = Duration::from_secs(120);
+
 /// The policies of this node's taps.
 #[derive(Default)]
 pub(super) struct Firewall {
@@ -34,7 +37,7 @@ pub(super) struct Firewall {
     /// Locked from before the state is read until a policy is applied, so that none replaces a newer one.
     taps: Mutex<Taps>,
     revision: watch::Sender<Revision>,
-    pub(super) addresses: super::bridged_addresses::BridgedAddresses,
+    pub(super) addresses: super::seen_addresses::SeenAddresses,
 }
 
 #[derive(Default)]
@@ -45,6 +48,8 @@ struct Taps {
     floor: Option<Revision>,
     /// Whether the last refresh has covered every tap.
     is_complete: bool,
+    /// The taps that have not seen all flows of their VM, each with the end of that; `None` until the VM has arrived.
+    learning: HashMap<String, Option<Instant>>,
 }
 
 /// The VM for which a tap is created.
@@ -52,6 +57,8 @@ struct Taps {
 pub(super) struct TapOwner<'a> {
     pub(super) firewall: &'a Firewall,
     pub(super) guest: GuestId,
+    /// The epoch of its process; `None` for a NIC that is new to the VM.
+    pub(super) epoch: Option<Epoch>,
     pub(super) name: &'a str,
 }
 
@@ -63,8 +70,15 @@ impl TapOwner<'_> {
             replica
                 .with_state(|state| Policies::new(state, taps.trusts(state).then_some(self.guest)))
         });
-        let policy = policies.unwrap_or_default().of(self.guest, self.name, net);
-        let is_restricted = policy != Policy::default();
+        let mut policies = policies.unwrap_or_default();
+        let mut policy = policies.of(self.guest, self.name, net);
+        taps.learn(
+            tap,
+            &mut policy,
+            self.epoch
+                .is_some_and(|epoch| policies.awaits(self.guest, epoch)),
+        );
+        let is_restricted = policy.restricts();
         taps.is_complete = false;
         // A refresh may have found the tap already.
         let old = taps
@@ -78,7 +92,7 @@ impl TapOwner<'_> {
                 net.id
             );
             CodedError::new(ErrorCode::Tap, text)
-                .with_fix("load the kernel modules sch_ingress and cls_bpf on the node; a VLAN also needs the bpf system call")
+                .with_fix("load the kernel modules sch_ingress and cls_bpf on the node; a VLAN or a security group also needs Linux 5.8 with the bpf system call")
         })?;
         taps.applied.insert(tap.into(), Some(policy));
         Ok(is_restricted)
@@ -86,6 +100,19 @@ impl TapOwner<'_> {
 }
 
 impl Firewall {
+    /// The MTU that the NICs of a NAT network are told.
+    pub(super) fn nat_mtu(&self, net: &MachineNet) -> u16 {
+        let options = self.replica.get().and_then(|replica| {
+            replica.with_state(|state| {
+                let found = state
+                    .networks()
+                    .find(|network| network.bridge == net.bridge && network.subnet == net.subnet);
+                found.map(|network| network.nat)
+            })
+        });
+        options.unwrap_or_default().effective_mtu()
+    }
+
     fn taps(&self) -> MutexGuard<'_, Taps> {
         locked(&self.taps)
     }
@@ -98,29 +125,64 @@ impl Taps {
 
     /// Whether the changes after `seen` can affect a tap.
     fn is_outdated(&self, state: &State, seen: Revision) -> bool {
-        if !self.is_complete {
+        if !self.is_complete
+            || self
+                .learning
+                .values()
+                .flatten()
+                .any(|end| *end <= Instant::now())
+        {
             return true;
         }
-        let matters = |object| matches!(object, ObjectRef::Guest(_) | ObjectRef::SecurityGroup(_));
+        let matters = |object| {
+            matches!(
+                object,
+                ObjectRef::Guest(_) | ObjectRef::SecurityGroup(_) | ObjectRef::Network(_)
+            )
+        };
         let has_changed = || match state.changes_since(seen, usize::MAX) {
             Watch::Changes { changes, .. } => changes.iter().any(|change| matters(change.object)),
             Watch::Resync { .. } => true,
         };
-        let open = Some(Policy::default());
-        !self.applied.is_empty()
-            && has_changed()
-            && (self.applied.values().any(|policy| *policy != open)
-                || state.security_groups().next().is_some()
-                || has_projects(state))
+        let mut applied = self.applied.values();
+        let is_untracked =
+            |policy: &Policy| policy.rules.is_some() && policy.tracking == Tracking::Off;
+        state.has_level_5() && applied.clone().flatten().any(is_untracked)
+            || !self.applied.is_empty()
+                && has_changed()
+                && (applied.any(|policy| policy.as_ref().is_none_or(Policy::restricts))
+                    || state.security_groups().next().is_some()
+                    || state
+                        .networks()
+                        .any(godwit_proto::cluster::Network::is_separate)
+                    || has_projects(state))
+    }
+
+    /// Lets `policy` accept untracked replies while the tap `is_waiting` for its VM, and for a while after that or after
+    /// tracking has begun.
+    fn learn(&mut self, tap: &str, policy: &mut Policy, is_waiting: bool) {
+        let old = self.applied.get(tap).and_then(Option::as_ref);
+        let was_untracked =
+            old.is_some_and(|old| old.rules.is_some() && old.tracking == Tracking::Off);
+        let (now, known) = (Instant::now(), self.learning.remove(tap));
+        let end = match known {
+            _ if policy.tracking == Tracking::Off => return,
+            _ if is_waiting => None,
+            Some(Some(end)) if end > now => Some(end),
+            Some(None) => Some(now + LEARNING_TIME),
+            None if was_untracked => Some(now + LEARNING_TIME),
+            _ => return,
+        };
+        self.learning.insert(tap.into(), end);
+        policy.tracking = Tracking::Learning;
     }
 
     fn update(&mut self, tap: &str, net: &MachineNet, all: &[MachineNet], policy: Policy) {
         let known = self.applied.remove(tap);
         let old = known.as_ref().and_then(Option::as_ref);
-        let open = Policy::default();
         let apply = || -> io::Result<()> {
-            if policy != open
-                && old.is_none_or(|old| *old == open)
+            if policy.restricts()
+                && old.is_none_or(|old| !old.restricts())
                 && tap_filter::remove_old_filter(tap)?
             {
                 net::filter(tap, net, all).map_err(|error| io::Error::other(error.to_string()))?;
@@ -213,11 +275,14 @@ impl Guests {
             };
             let nets = &guest.machine.nets;
             for (spec, net) in net::specs(id, epoch, &guest.machine).into_iter().zip(nets) {
-                taps.update(&spec.tap, net, nets, policies.of(id, &guest.name, net));
+                let mut policy = policies.of(id, &guest.name, net);
+                taps.learn(&spec.tap, &mut policy, policies.awaits(id, epoch));
+                taps.update(&spec.tap, net, nets, policy);
                 present.insert(spec.tap);
             }
         }
         taps.applied.retain(|tap, _| present.contains(tap));
+        taps.learning.retain(|tap, _| present.contains(tap));
         if taps.is_complete {
             self.firewall.revision.send_replace(seen);
         }

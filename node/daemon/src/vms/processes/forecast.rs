@@ -119,7 +119,7 @@ impl Guests {
         let spec = described.spec.clone();
         let _nat = self.nat_activation.wait_for(&launch.machine.nets)?;
         let assignment = Assignment {
-            mtus: net::mtus(&launch.machine.nets),
+            mtus: net::mtus(&launch.machine.nets, &self.firewall),
             disks_arrive: true,
             ..Assignment::new(launch.guest, described, None, self.program.jail)
                 .with_tcp(self.program.allows_tcp)

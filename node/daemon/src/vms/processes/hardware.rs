@@ -163,13 +163,14 @@ impl Guests {
         let owner = TapOwner {
             firewall: &self.firewall,
             guest: guest.id,
+            epoch: None,
             name: &guest.name,
         };
         nics(subject)
             .filter(|(spec, _)| spec.id == id)
             .try_for_each(|(spec, net)| {
                 let queues = net::make_queues(&spec, net, &machine.nets, owner)?;
-                let mtu = net::mtus(&machine.nets)[id];
+                let mtu = net::mtus(&machine.nets, &self.firewall)[id];
                 plug(NewDevice::Nic { spec, mtu }, &queues)
             })
     }

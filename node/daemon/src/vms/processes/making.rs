@@ -82,7 +82,7 @@ impl GuestSupervisor {
         }
         let lease = lease.map(PathBuf::from);
         let assignment = Assignment {
-            mtus: net::mtus(&launch.machine.nets),
+            mtus: net::mtus(&launch.machine.nets, &self.firewall),
             disks_arrive: incoming.is_some(),
             local_disks,
             ..Assignment::new(launch.guest, described, lease, self.program.jail)

@@ -2,7 +2,6 @@
 //! the daemon. The processes outlive the daemon, and the next daemon finds them again.
 
 mod adopt;
-mod bridged_addresses;
 mod control_group;
 pub(crate) mod controls;
 mod disk_faults;
@@ -28,6 +27,7 @@ pub(crate) mod reachable;
 mod readings;
 mod reclaim;
 mod revived;
+mod seen_addresses;
 mod serial_log;
 mod spec;
 mod stage;

@@ -59,11 +59,14 @@ fn specs_of(guest: GuestId, epoch: Epoch, nets: &[MachineNet], has_hot_plug: boo
     cards.collect()
 }
 
-/// The MTUs of the bridges of `nets` in bytes, by the ids of the cards.
-pub(super) fn mtus(nets: &[MachineNet]) -> BTreeMap<String, u16> {
+/// The MTUs of the networks of `nets` in bytes, by the IDs of the NICs.
+pub(super) fn mtus(nets: &[MachineNet], firewall: &Firewall) -> BTreeMap<String, u16> {
     let mtus = nets.iter().map(|net| {
-        // A missing bridge is reported when the tap is created.
-        let mtu = mtu_of(&net.bridge).unwrap_or(ETHERNET_MTU);
+        let mtu = match net.bridge == BRIDGE {
+            true => firewall.nat_mtu(net),
+            // A missing bridge is reported when the tap is created.
+            false => mtu_of(&net.bridge).unwrap_or(ETHERNET_MTU),
+        };
         (net.id.clone(), mtu)
     });
     mtus.collect()
@@ -93,6 +96,7 @@ pub(super) fn plug(
     let owner = TapOwner {
         firewall,
         guest: launch.guest,
+        epoch: Some(launch.epoch),
         name: &launch.name,
     };
     // Hand over an empty list as well: then the process opens no tap, whatever the offer of a migration says.
@@ -107,6 +111,9 @@ pub(super) fn replug(guest: GuestId, epoch: Epoch, machine: &GuestMachine, firew
         firewall.addresses.watch(guest, &spec.tap, net);
         match replug_tap(&spec.tap, &net.bridge) {
             Ok(true) => {
+                if net.bridge == BRIDGE {
+                    let _ = tap_filter::allow_any_mtu(&spec.tap);
+                }
                 tracing::info!(
                     tap = spec.tap,
                     bridge = net.bridge,
@@ -190,10 +197,10 @@ pub(super) fn filter(tap: &str, net: &MachineNet, all: &[MachineNet]) -> Result<
     }
     if net.filter.anti_spoofing {
         let range = Range::from_stored(net.subnet.as_deref());
-        // NAT networks share one subnet, so a guest with two NICs sends from both addresses through one of them.
-        let on_nat = all
-            .iter()
-            .filter(|other| other.bridge == BRIDGE && net.bridge == BRIDGE);
+        // A guest with two NICs in one subnet sends from both addresses through one of them.
+        let on_nat = all.iter().filter(|other| {
+            other.bridge == BRIDGE && net.bridge == BRIDGE && other.subnet == net.subnet
+        });
         let addresses: Vec<_> = on_nat
             .filter_map(|nic| godwit_network::address(range, nic.mac))
             .collect();
@@ -261,6 +268,7 @@ mod tests {
             firewall: &Firewall::default(),
             guest: GuestId::from_bytes([1; 16]),
             name: "web",
+            epoch: None,
         };
         let error = make_taps(&specs, &cards, owner).unwrap_err();
         assert_eq!(error.code(), ErrorCode::Tap);

@@ -26,6 +26,7 @@ pub(super) fn records() -> Vec<Sample> {
         revoked,
     };
     let project = Project {
+        address_limit: None,
         id: PROJECT,
         meta: meta("red"),
         quota: QUOTA,

@@ -188,6 +188,7 @@ pub(super) fn records() -> Vec<Sample> {
                 bridge: "br0".into(),
                 subnet: None,
                 vlan: Some(20),
+                nat: godwit_proto::cluster::NatOptions::default(),
             },
         ),
         record("heartbeat-answer-with-fields", heartbeat_answer()),

@@ -264,6 +264,7 @@ fn resource_commands() -> impl Iterator<Item = (&'static str, ResourceCommand)> 
             bridge: "br0".into(),
             subnet: None,
             vlan: None,
+            nat: godwit_proto::cluster::NatOptions::default(),
         },
         ResourceCommand::DeleteNetwork { id: NETWORK },
         ResourceCommand::CreateRule {
@@ -286,7 +287,9 @@ fn resource_commands() -> impl Iterator<Item = (&'static str, ResourceCommand)> 
         | ResourceCommand::CancelGrowth { .. }
         | ResourceCommand::EndGrowth(_) => unreachable!("`growth` has these samples"),
         ResourceCommand::CreateBackupVolume(_) => unreachable!("`digests` has this sample"),
-        ResourceCommand::ChangeNetwork(..) => unreachable!("`added` has this sample"),
+        ResourceCommand::ChangeNetwork(..)
+        | ResourceCommand::SetNetworkMtu(..)
+        | ResourceCommand::LimitAddresses(..) => unreachable!("`added` or `nat` has this sample"),
         ResourceCommand::ChangePool(..) => unreachable!("`pool_options` has these samples"),
         ResourceCommand::CreateVolume { .. } => "resource-command-create-volume",
         ResourceCommand::EraseVolume { .. } => "resource-command-erase-volume",

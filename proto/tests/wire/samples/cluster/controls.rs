@@ -51,6 +51,7 @@ pub(super) fn records() -> Vec<Sample> {
 fn details() -> GuestDetails {
     GuestDetails {
         description: "the shop's database".into(),
+        ..GuestDetails::default()
     }
 }
 

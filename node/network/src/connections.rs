@@ -1,0 +1,50 @@
+//! Keeps one VM from filling the host's connection table (NAT-09).
+//!
+//! The daemon counts, because nftables' `ct count` walks all of a VM's connections for each new one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::Ipv4Addr;
+
+use crate::command::NFT;
+use crate::{NatNetwork, NetworkError, conntrack, table};
+
+/// The most connections of a VM, if the host has more than that in all. It does not block.
+#[must_use]
+pub fn exceeded_limit() -> Option<u32> {
+    let read = |name: &str| {
+        let text = std::fs::read_to_string(format!("/proc/sys/net/netfilter/nf_conntrack_{name}"));
+        text.ok()?.trim().parse::<u32>().ok()
+    };
+    let limit = read("max")? / 4;
+    (limit > 0 && read("count")? > limit).then_some(limit)
+}
+
+impl NatNetwork {
+    /// The number of tracked connections from and to each NIC, over IPv4 and IPv6.
+    ///
+    /// # Errors
+    /// The kernel lacks `nf_conntrack_netlink`.
+    pub fn connections(&self) -> io::Result<BTreeMap<Ipv4Addr, u32>> {
+        let mut counts = BTreeMap::new();
+        for ends in conntrack::ends()? {
+            let owners = ends
+                .into_iter()
+                .filter_map(|end| self.config.segments().find_map(|one| one.range.owner(end)));
+            for owner in owners {
+                *counts.entry(owner).or_default() += 1;
+            }
+        }
+        Ok(counts)
+    }
+
+    /// Drops the new connections of exactly the NICs with these addresses.
+    ///
+    /// # Errors
+    /// The table is gone, or this process lacks the privilege.
+    pub fn set_limited(&self, addresses: &BTreeSet<Ipv4Addr>) -> Result<(), NetworkError> {
+        let text = table::nics(&self.config.table, "limited", addresses);
+        NFT.run("limit the connections of VMs", &["-f", "-"], &text)?;
+        Ok(())
+    }
+}
