@@ -2,13 +2,14 @@
 
 use godwit_control_plane::workload::Workload;
 use godwit_proto::cluster::{
-    AccessCommand, AccessRole, Command, Credential, Grant, Guest, GuestCommand, GuestControl,
-    GuestDetails, GuestEdit, GuestTemplate, Object, Owner, Quota, ResourceCommand, Response,
+    AccessCommand, AccessRole, ClusterCommand, Command, Credential, Desired, Grant, Guest,
+    GuestCommand, GuestControl, GuestDetails, GuestEdit, GuestTemplate, NatOptions, Network,
+    NetworkAttachment, NicFilter, Object, Owner, Quota, ResourceCommand, Response,
     VolumeAttachment,
 };
 use godwit_proto::codes::ErrorCode;
 use godwit_proto::hardware::HardwareOptions;
-use godwit_proto::id::{Epoch, IdentityId, PoolId, ProjectId, VolumeId};
+use godwit_proto::id::{Epoch, IdentityId, NetworkId, PoolId, ProjectId, VolumeId};
 
 use super::commands::new_guest;
 use super::world::World;
@@ -17,6 +18,7 @@ use super::{Broken, Setup};
 pub(super) const PROJECT: &str = "red";
 pub(super) const PROJECT_ID: ProjectId = ProjectId::from_bytes([0xe0; 16]);
 const MEMBER: IdentityId = IdentityId::from_bytes([0xe1; 16]);
+const NAT: NetworkId = NetworkId::from_bytes([0xe2; 16]);
 const GIB: u64 = 1 << 30;
 
 impl Setup {
@@ -37,8 +39,8 @@ impl Setup {
     }
 }
 
-/// Creates the project and its member.
-pub(super) fn create(workload: &mut Workload) {
+/// Creates the project and its member, and two LAN addresses.
+pub(super) fn create(workload: &mut Workload, address_limit: u32) {
     let project = AccessCommand::CreateProject {
         id: PROJECT_ID,
         name: PROJECT.into(),
@@ -56,6 +58,35 @@ pub(super) fn create(workload: &mut Workload) {
     };
     for command in [project, member] {
         workload.apply(Command::Access(command)).unwrap();
+    }
+    if !workload.state.has_level_5() {
+        return;
+    }
+    let network = ResourceCommand::CreateNetwork {
+        id: NAT,
+        name: "nat".into(),
+        bridge: Network::NAT_BRIDGE.into(),
+        subnet: None,
+        vlan: None,
+        nat: NatOptions::default(),
+    };
+    let settings = Desired {
+        address_range: Some("192.0.2.0/31".into()),
+        ..workload.state.settings().unchanged()
+    };
+    let range = ClusterCommand::Configure {
+        settings,
+        expected: None,
+    };
+    for command in [
+        Command::Resource(network),
+        Command::Cluster(range),
+        Command::Resource(ResourceCommand::LimitAddresses(
+            PROJECT_ID,
+            Some(address_limit),
+        )),
+    ] {
+        workload.apply(command).unwrap();
     }
 }
 
@@ -127,7 +158,10 @@ impl World {
                     ..guest.template.clone()
                 }));
                 // If the quota rejects the size, the description must stay too.
-                let describe = GuestEdit::Details(Box::new(GuestDetails { description: name }));
+                let describe = GuestEdit::Details(Box::new(GuestDetails {
+                    description: name,
+                    ..GuestDetails::default()
+                }));
                 match choice == 5 && self.truth.has_level_5() {
                     true => GuestCommand::Configure {
                         guest: guest.id,
@@ -156,7 +190,21 @@ impl World {
                     },
                     ..guest.template.clone()
                 };
-                GuestCommand::Create(Box::new(new_guest(id, name, template)))
+                let mut new = new_guest(id, name, template);
+                if self.truth.network(NAT).is_some() {
+                    let [.., high, low] = (self.requests + 2).to_be_bytes();
+                    new.template.networks.push(NetworkAttachment {
+                        id: "net0".into(),
+                        network: NAT,
+                        mac: [0x52, 0x54, 0x67, 0x77, high, low],
+                        filter: NicFilter {
+                            anti_spoofing: true,
+                            host_isolation: true,
+                        },
+                    });
+                    new.details.address = (size < 3).then(|| [192, 0, 2, size as u8 - 1].into());
+                }
+                GuestCommand::Create(Box::new(new))
             }
         })
     }
@@ -164,6 +212,13 @@ impl World {
     /// Counts the state's response to a command of the member.
     pub(super) fn count_member(&mut self, command: &Command, response: &Response) {
         let what = match (response, command) {
+            (Response::Refused(error), _)
+                if ["LAN addresses", "in use by another VM"]
+                    .iter()
+                    .any(|text| error.message.contains(text)) =>
+            {
+                "requests for an address that is not available"
+            }
             (Response::Refused(error), _) if error.code() == ErrorCode::QuotaExceeded => {
                 "requests above the quota"
             }

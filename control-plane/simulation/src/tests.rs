@@ -104,7 +104,7 @@ impl World {
             workload.apply(Command::RaiseLevel(raise)).unwrap();
         }
         if setup.has_project() {
-            projects::create(&mut workload);
+            projects::create(&mut workload, 1 + u32::from(setup.seed % 32 > 15));
         }
         if setup.has_jobs {
             workload.apply(put_target("target")).unwrap();
@@ -315,6 +315,7 @@ fn a_cluster_keeps_its_promises_whatever_goes_wrong_and_comes_right_afterwards()
             "pauses",
             "reboots",
             "requests above the quota",
+            "requests for an address that is not available",
             "requests for another project's volume",
             "VMs that a member has created",
             "VMs that a member has changed",

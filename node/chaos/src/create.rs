@@ -8,7 +8,7 @@ use godwit_proto::codes::ErrorCode;
 use godwit_proto::guest::DiskSpec;
 use godwit_proto::pc::MachineType;
 
-use crate::scenario::{Create, DiskKind};
+use crate::scenario::{Create, DiskKind, Net};
 use crate::standby::LEDGER_DISK;
 use crate::workload::{CANARY_LABEL, CANARY_MEMORY_BYTES, Failure, MEMORY_LOAD, Target, Workload};
 use crate::{data_disks, echo, hot_plug, project};
@@ -106,9 +106,16 @@ impl Workload {
         if self.creations % 3 == 2 {
             guest.huge_pages = Some(HugePages::None);
         }
-        let is_on_lan = how.is_on_lan && self.has_lan;
-        if self.with_nics || is_on_lan {
-            let (nic, words) = echo::nic(self.creations, is_on_lan);
+        let net = match how.net {
+            Net::Lan if self.has_lan => Net::Lan,
+            Net::Address if self.has_lan && self.with_nics => Net::Address,
+            Net::Private if self.with_nics => {
+                echo::create_private(&target.api()).map(|()| Net::Private)?
+            }
+            _ => Net::Nat,
+        };
+        if self.with_nics || net == Net::Lan {
+            let (nic, words) = echo::nic(self.creations, net);
             guest.networks.push(nic);
             cmdline += &format!(" {words}");
         }
@@ -186,6 +193,9 @@ impl Workload {
             }
         }
         self.canaries.name(&created?.id, vm);
+        if net == Net::Address {
+            echo::set_address(&target.api(), vm, self.creations)?;
+        }
         self.start(target, vm)
     }
 }

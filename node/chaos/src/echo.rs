@@ -1,43 +1,102 @@
 //! Checks that canaries echo UDP on the NAT network: from their own node, and through the cluster from the others.
-//! Those on the LAN must echo to the outside host.
+//! Those on the LAN must echo to the outside host, from one node, and those on a private network to no other network.
 
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{Ipv4Addr, UdpSocket};
 use std::time::Duration;
 
+use godwit_client::Client;
 use godwit_lab::{LAN, LAN_PREFIX, Lab};
-use godwit_proto::api::{Guest, GuestState, NewNetworkCard, Node};
+use godwit_proto::api::{Guest, GuestState, Network, NewNetwork, NewNetworkCard, Node};
+use godwit_proto::cluster;
+use godwit_proto::codes::ErrorCode;
+use godwit_proto::settings::Values;
 
 use crate::host;
+use crate::scenario::Net;
 use crate::workload::{Failure, require};
 
 /// The NAT network of a new cluster.
 const NETWORK: &str = "default";
 const NAT_PREFIX: [u8; 2] = [10, 86];
+const NAT_GATEWAY: Ipv4Addr = Ipv4Addr::new(NAT_PREFIX[0], NAT_PREFIX[1], 0, 1);
+const ANY: Ipv4Addr = Ipv4Addr::UNSPECIFIED;
+const PRIVATE: &str = "private";
+const PRIVATE_PREFIX: [u8; 2] = [10, 90];
 pub(crate) const ECHO_PORT: u16 = 7;
 const REPLY_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The NIC of canary number `number`, and the words that tell the built-in guest, which has no DHCP client, its address.
 /// On a NAT network the last two bytes of the MAC address choose the IP address.
-pub(crate) fn nic(number: usize, is_on_lan: bool) -> (NewNetworkCard, String) {
-    let (high, low) = (number / 250 % 250, 2 + number % 250);
-    let mac = format!("52:54:67:77:{high:02x}:{low:02x}");
-    let (network, [first, second]) = match is_on_lan {
-        true => (LAN, LAN_PREFIX),
-        false => (NETWORK, NAT_PREFIX),
+pub(crate) fn nic(number: usize, net: Net) -> (NewNetworkCard, String) {
+    let (network, prefix) = match net {
+        Net::Lan => (LAN, LAN_PREFIX),
+        Net::Private => (PRIVATE, PRIVATE_PREFIX),
+        Net::Nat | Net::Address => (NETWORK, NAT_PREFIX),
     };
-    let words = format!("net=ip:{first}.{second}.{high}.{low}/16");
+    let address = address(prefix, number);
+    let [.., high, low] = address.octets();
     let nic = NewNetworkCard {
         network: network.into(),
-        mac: Some(mac),
+        mac: (net != Net::Private).then(|| format!("52:54:67:77:{high:02x}:{low:02x}")),
+        address: (net == Net::Private).then(|| address.to_string()),
         ..NewNetworkCard::default()
     };
-    (nic, words)
+    (nic, format!("net=ip:{address}/16"))
+}
+
+fn address([first, second]: [u8; 2], number: usize) -> Ipv4Addr {
+    Ipv4Addr::new(
+        first,
+        second,
+        (number / 250 % 250) as u8,
+        (2 + number % 250) as u8,
+    )
+}
+
+/// Creates the private network, and waits until all nodes have it.
+pub(crate) fn create_private(api: &Client) -> Result<(), Failure> {
+    let [first, second] = PRIVATE_PREFIX;
+    let request = NewNetwork {
+        name: PRIVATE.into(),
+        bridge: cluster::Network::NAT_BRIDGE.into(),
+        subnet: Some(format!("{first}.{second}.0.0/16")),
+        private: true,
+        ..NewNetwork::default()
+    };
+    match api.create(&request).wait() {
+        Err(error) if !error.is_rejected_with(ErrorCode::AlreadyExists) => return Err(error.into()),
+        _ => {}
+    }
+    let nodes = |network| {
+        api.show::<Network>(network)
+            .wait()
+            .map(|found| found.nodes.len())
+    };
+    for _ in 0..100 {
+        if nodes(PRIVATE)? >= nodes(NETWORK)? {
+            break;
+        }
+        std::thread::sleep(REPLY_TIMEOUT);
+    }
+    Ok(())
+}
+
+/// Gives canary number `number` its LAN address.
+pub(crate) fn set_address(api: &Client, vm: &str, number: usize) -> Result<(), Failure> {
+    let values = serde_json::json!({ "address": address(LAN_PREFIX, number) });
+    let values: Values =
+        serde_json::from_value(values).map_err(|error| Failure::Step(error.to_string()))?;
+    api.change_guest(vm, &values, false)?;
+    Ok(())
 }
 
 /// The address of a canary on the LAN.
 pub(crate) fn lan_address(vm: &Guest) -> Option<Ipv4Addr> {
+    if let Some(address) = serde_json::to_value(&vm.settings).ok()?["address"].as_str() {
+        return address.parse().ok();
+    }
     vm.networks.first().filter(|nic| nic.network.name == LAN)?;
     let (_, rest) = vm.boot.cmdline.as_ref()?.split_once("net=ip:")?;
     rest.split_once('/')?.0.parse().ok()
@@ -70,8 +129,19 @@ pub(crate) fn check(
             if passed.contains(&(from, *address)) {
                 continue;
             }
-            match lab.in_network_of(from, || echo(*address, &vm.id)) {
-                Ok(()) => drop(passed.insert((from, *address))),
+            match lab.in_network_of(from, || echo(ANY, *address, &vm.id)) {
+                Ok(_)
+                    if vm.networks[0].network.name == PRIVATE
+                        && lab
+                            .in_network_of(from, || echo(NAT_GATEWAY, *address, &vm.id))
+                            .is_ok() =>
+                {
+                    silent.push(format!(
+                        "VM {} on a private network responds to another network",
+                        vm.name
+                    ));
+                }
+                Ok(_) => drop(passed.insert((from, *address))),
                 Err(error) => {
                     let (vm, host) = (&vm.name, host(vm));
                     let node = &lab.names()[from];
@@ -86,8 +156,24 @@ pub(crate) fn check(
         let Some(address) = lan_address(vm) else {
             continue;
         };
-        match lab.in_outside_network(|| echo(address, &vm.id)) {
-            Ok(()) => drop(passed.insert((lab.names().len(), address))),
+        let ask = || lab.in_outside_network(|| echo(ANY, address, &vm.id));
+        let is_repeated = || {
+            // The switch then sends the request to all nodes.
+            lab.flush_lan()?;
+            Ok(ask()?.recv(&mut [0]).is_ok())
+        };
+        match ask().and_then(|_| {
+            if vm.networks[0].network.name == LAN {
+                Ok(false)
+            } else {
+                is_repeated()
+            }
+        }) {
+            Ok(true) => silent.push(format!(
+                "two nodes respond for the address of VM {}",
+                vm.name
+            )),
+            Ok(false) => drop(passed.insert((lab.names().len(), address))),
             Err(error) => silent.push(format!(
                 "VM {} on {} does not respond to UDP echo requests from the LAN ({error})",
                 vm.name,
@@ -98,15 +184,16 @@ pub(crate) fn check(
     require(silent.is_empty(), || silent.join("; "))
 }
 
-fn echo(address: Ipv4Addr, message: &str) -> io::Result<()> {
-    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
+/// Returns the socket that has received the reply.
+fn echo(source: Ipv4Addr, address: Ipv4Addr, message: &str) -> io::Result<UdpSocket> {
+    let socket = UdpSocket::bind((source, 0))?;
     socket.set_read_timeout(Some(REPLY_TIMEOUT))?;
     socket.connect((address, ECHO_PORT))?;
     socket.send(message.as_bytes())?;
     let mut reply = [0; 128];
     let length = socket.recv(&mut reply)?;
     match &reply[..length] == message.as_bytes() {
-        true => Ok(()),
+        true => Ok(socket),
         false => Err(io::ErrorKind::InvalidData.into()),
     }
 }

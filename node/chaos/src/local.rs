@@ -265,7 +265,7 @@ impl Run {
         }
         if let Some(Err(why)) = lan {
             self.left_out
-                .push(format!("pull-cable and net=lan ({why})"));
+                .push(format!("pull-cable, net=lan and net=address ({why})"));
         }
         for what in &self.left_out {
             self.workload.journal.note(&format!("not tested: {what}"));

@@ -28,11 +28,15 @@ pub(crate) fn find(lab: &Lab, vms: &[Guest], volumes: &[Volume]) -> Vec<String> 
         let mut expected: Vec<_> = here.clone().map(|vm| key(&vm.id)).collect();
         // Without a router the nodes share the host's network, whose taps are not theirs.
         if lab.no_router.is_none() {
-            let nics = here.filter(|vm| !vm.networks.is_empty()).count();
+            let here = here.filter(|vm| !vm.networks.is_empty());
+            // A LAN address has an interface too.
+            let nics: usize = here
+                .map(|vm| 1 + usize::from(vm.settings.0.get("address").is_some()))
+                .sum();
             let taps = lab.in_network_of(index, taps).unwrap_or_default();
             if taps.len() > nics {
                 found.push(format!(
-                    "tap devices {} on {name}, which has {nics} VM NICs",
+                    "tap devices {} on {name}, which has {nics} VM NICs and LAN addresses",
                     taps.join(", ")
                 ));
             }

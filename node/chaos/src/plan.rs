@@ -63,7 +63,7 @@ impl Plan {
         match self {
             Self::Random { .. } => self.has_fault(FaultKind::is_partial),
             Self::Scenario(_) => {
-                self.creations().any(|create| create.is_on_lan)
+                self.creations().any(|create| create.net.needs_lan())
                     || self.has_fault(|kind| kind == FaultKind::PullCable)
             }
         }

@@ -64,8 +64,26 @@ impl Lab {
             ip(&node.site, &format!("link add {BRIDGE} type bridge"))?;
             ip(&node.site, &format!("link set eth1 master {BRIDGE} up"))?;
             ip(&node.site, &format!("link set {BRIDGE} up"))?;
+            ip(
+                &node.site,
+                &format!(
+                    "address add {first}.{second}.254.{}/16 dev {BRIDGE}",
+                    index + 1
+                ),
+            )?;
         }
         Ok(())
+    }
+
+    /// Makes the LAN's switch forget where its MAC addresses are.
+    ///
+    /// # Errors
+    /// [`Self::connect_lan`] was not called.
+    pub fn flush_lan(&self) -> io::Result<()> {
+        ip(
+            self.outside.as_ref().ok_or(io::ErrorKind::Unsupported)?,
+            "link set switch type bridge fdb_flush",
+        )
     }
 
     /// Creates the network [`LAN`], and waits until all nodes have it.

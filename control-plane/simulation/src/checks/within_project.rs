@@ -1,4 +1,5 @@
 //! Within the project: its use never exceeds its quota, and no VM has a volume or a migration of another project.
+//! No two VMs have the same LAN address.
 
 use godwit_control_plane::state::State;
 use godwit_proto::cluster::{Object, Project};
@@ -19,7 +20,19 @@ impl World {
 
 /// Counts by itself, so that a mistake in [`State::used_by`] is found too.
 fn excess(state: &State) -> Option<String> {
-    let quota = state.object::<Project>(PROJECT_ID)?.quota;
+    let Project {
+        quota,
+        address_limit,
+        ..
+    } = state.object::<Project>(PROJECT_ID)?;
+    let addresses = Vec::from_iter(state.guests().filter_map(|vm| vm.details.address));
+    if let Some(address) = addresses
+        .iter()
+        .enumerate()
+        .find_map(|(index, one)| addresses[..index].contains(one).then_some(one))
+    {
+        return Some(format!("two VMs have the address {address}"));
+    }
     let (mut vms, mut vcpus, mut memory_bytes) = (0, 0, 0);
     for guest in state.guests().filter(|it| it.project() == Some(PROJECT)) {
         vms += 1;
@@ -30,6 +43,11 @@ fn excess(state: &State) -> Option<String> {
     let disk_bytes: u64 = volumes.map(|volume| volume.size_bytes).sum();
     let all = [
         ("VMs", vms, quota.vms),
+        (
+            "LAN addresses",
+            addresses.len() as u64,
+            address_limit.map(u64::from),
+        ),
         ("vCPUs", vcpus, quota.vcpus),
         ("bytes of memory", memory_bytes, quota.memory_bytes),
         ("bytes of disk space", disk_bytes, quota.disk_bytes),

@@ -278,6 +278,25 @@ pub(crate) enum DiskKind {
     None,
 }
 
+/// The network of a canary.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Net {
+    Nat,
+    /// The bridged network.
+    Lan,
+    /// The NAT network, with an address of the LAN.
+    Address,
+    /// A private NAT network.
+    Private,
+}
+
+impl Net {
+    /// Whether a client outside the cluster reaches the canary.
+    pub(crate) const fn needs_lan(self) -> bool {
+        matches!(self, Self::Lan | Self::Address)
+    }
+}
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Create {
     pub(crate) vm: String,
@@ -301,8 +320,7 @@ pub(crate) struct Create {
     pub(crate) has_tpm: bool,
     /// Whether the canary has a standby, and answers a client.
     pub(crate) has_standby: bool,
-    /// Whether its NIC is on the bridged network, where a client outside the cluster reaches it.
-    pub(crate) is_on_lan: bool,
+    pub(crate) net: Net,
     /// Whether the canary restarts on another node when its own fails.
     pub(crate) has_failover: bool,
 }

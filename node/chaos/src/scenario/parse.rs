@@ -14,8 +14,8 @@ use godwit_system::size::Size;
 
 use super::{
     Action, CopyKind, Create, DiskKind, FaultKind, FileSystem, HardwareChange, Migrate, NODE_NAMES,
-    NodeRef, Operation, Outcome, PoolStep, ReplicaStep, ReplicaStepKind, Request, Scenario, Stage,
-    Step, Transfer, VERSION,
+    Net, NodeRef, Operation, Outcome, PoolStep, ReplicaStep, ReplicaStepKind, Request, Scenario,
+    Stage, Step, Transfer, VERSION,
 };
 use crate::backups::TargetStep;
 use crate::backups::faults::{FileKind, Harm};
@@ -464,7 +464,12 @@ impl Known<'_> {
                     ("scsi", Some(DiskBus::Scsi)),
                     ("nvme", Some(DiskBus::Nvme)),
                 ];
-                let networks = [("nat", false), ("lan", true)];
+                let networks = [
+                    ("nat", Net::Nat),
+                    ("lan", Net::Lan),
+                    ("address", Net::Address),
+                    ("private", Net::Private),
+                ];
                 let policies = [("never", false), ("restart", true)];
                 let failover = args.choice("failover", "policy", &policies)?;
                 if has_standby && failover.is_some() {
@@ -481,7 +486,9 @@ impl Known<'_> {
                     filled_bytes,
                     has_cache,
                     has_failover: failover.unwrap_or(!is_local),
-                    is_on_lan: args.choice("net", "network", &networks)?.unwrap_or(false),
+                    net: args
+                        .choice("net", "network", &networks)?
+                        .unwrap_or(Net::Nat),
                     bus: args.choice("bus", "bus", &buses)?.flatten(),
                     is_unthrottled,
                     has_tpm,
