@@ -12,14 +12,25 @@ const WITH_FIRMWARE: [&str; 2] = ["firmware", "pc."];
 
 /// A setting, a surface that does not have it, and why.
 #[rustfmt::skip]
-const EXCEPTIONS: [[&str; 3]; 2] = [
+const EXCEPTIONS: [[&str; 3]; 4] = [
+    ["address", "clone", "only one VM can have it"],
+    ["ports", "clone", "they would collide with the original's"],
     ["hardware.uuid", "clone", "only one VM can have it"],
     ["delete_protection", "clone", "a copy is often temporary"],
 ];
 
 /// A value other than the default, as it is typed.
-fn sample(setting: &Setting) -> String {
+fn sample(setting: &Setting, vm: &str) -> String {
     match (setting.name, setting.kind) {
+        ("address", _) => {
+            return format!(
+                "198.51.100.{}",
+                vm.trim_matches(|c: char| !c.is_ascii_digit())
+                    .parse()
+                    .unwrap_or(1)
+            );
+        }
+        ("ports", _) => "8000-8009",
         ("firmware", _) => "auto",
         ("boot.kernel", _) => "disk",
         ("boot.initrd", _) => "/usr/share/godwit-test-initrd",
@@ -52,12 +63,12 @@ struct Profile {
 }
 
 impl Profile {
-    fn values(&self) -> Values {
+    fn values(&self, vm: &str) -> Values {
         let mut values = Values::default();
         for setting in &self.settings {
             let value = setting
                 .kind
-                .parse(&sample(setting))
+                .parse(&sample(setting, vm))
                 .expect("a valid sample");
             assert_ne!(value, setting.default_value(), "{}", setting.name);
             values.insert(setting.name, value);
@@ -78,11 +89,11 @@ impl Profile {
         ids.map(create).collect()
     }
 
-    fn options(&self, creates: bool) -> String {
+    fn options(&self, vm: &str, creates: bool) -> String {
         let options = self.settings.iter().map(|setting| match setting.option {
             "rng" if creates => "--no-rng".into(),
             "guest-agent" if creates => "--guest-agent".into(),
-            option => format!("--{option}={}", sample(setting)),
+            option => format!("--{option}={}", sample(setting, vm)),
         });
         Vec::from_iter(options).join(" ")
     }
@@ -91,7 +102,7 @@ impl Profile {
         let disks = self.volumes(vm).into_iter();
         let disks = disks.map(|(volume, id)| format!(" --disk {volume},id={id}"));
         self.site.godwit(&format!(
-            "vm create {vm} {options}{}",
+            "vm create {vm} --net default {options}{}",
             String::from_iter(disks)
         ));
     }
@@ -103,13 +114,14 @@ impl Profile {
             .iter()
             .map(|(volume, id)| json!({"volume": volume, "id": id}));
         text += &format!("disks = {}\n", Value::from_iter(disks));
-        for (setting, value) in self.values().of_vm().filter(|_| has_settings) {
+        text += "networks = [{ network = \"default\" }]\n";
+        for (setting, value) in self.values(vm).of_vm().filter(|_| has_settings) {
             let key = setting.name.rsplit('.').next().expect("a name");
             let value = match setting.name {
                 // The failover policy includes it.
                 "standby" => continue,
                 "failover" => json!("standby=3"),
-                name if name.contains("_bytes") => json!(sample(setting)),
+                name if name.contains("_bytes") => json!(sample(setting, vm)),
                 _ => value.clone(),
             };
             text += &format!("{} = {value}\n", key.trim_end_matches("_bytes"));
@@ -120,7 +132,7 @@ impl Profile {
     #[track_caller]
     fn check(&self, surface: &str, vm: &str) {
         let shown = Values::of(&self.site.godwit(&format!("vm settings {vm}")));
-        for (setting, value) in self.values().of_vm() {
+        for (setting, value) in self.values(vm).of_vm() {
             let is_exception = |row: &[&str; 3]| row[..2] == [setting.name, surface];
             let has_it = shown.get(setting.name) == Some(value);
             assert_eq!(
@@ -136,7 +148,10 @@ impl Profile {
         let site = &self.site;
         let [created, set, applied, changed, tofu, edited] =
             [1, 2, 3, 4, 5, 6].map(|number| format!("{name}{number}"));
-        self.create(&created, &format!("--no-start {}", self.options(true)));
+        self.create(
+            &created,
+            &format!("--no-start {}", self.options(&created, true)),
+        );
         self.check("create", &created);
         site.godwit(&format!("vm clone {created} {name}-clone"));
         self.check("clone", &format!("{name}-clone"));
@@ -152,13 +167,14 @@ impl Profile {
         self.check("backup", &created);
 
         self.create(&set, "--no-start");
-        site.godwit(&format!("vm set {set} {}", self.options(false)));
+        site.godwit(&format!("vm set {set} {}", self.options(&set, false)));
         self.check("set", &set);
 
         self.create(&changed, "--no-start");
         for (vm, disks) in [(&applied, self.volumes(&applied)), (&changed, Vec::new())] {
-            let mut file = json!(self.values());
+            let mut file = json!(self.values(vm));
             (file["name"], file["intent"]) = (json!(vm), json!("stopped"));
+            file["networks"] = json!([{"network": "default"}]);
             file["disks"] = disks
                 .iter()
                 .map(|(volume, id)| json!({"volume": volume, "id": id}))
