@@ -92,17 +92,21 @@ async fn set(
     Ok(written(&api, StatusCode::OK, applied.await?).await)
 }
 
-/// Responds with a warning for each rule whose source does not keep others out, because no flows are tracked (FWL-10).
+/// Responds with a warning for each rule whose source does not keep others out (FWL-10).
 async fn written(api: &Api, status: StatusCode, applied: Applied) -> Response {
     let warn = |state: &Scoped<'_>, group: &SecurityGroup| {
         for rule in group
             .rules
             .iter()
-            .filter(|rule| rule.source != TrafficSource::Any && !state.has_level_5())
+            .filter(|rule| rule.source != TrafficSource::Any)
         {
             let Traffic::Udp(first, last) = rule.traffic else {
                 continue;
             };
+            // Where flows are tracked, only the ports of DHCP clients stay open.
+            if state.has_level_5() && ![68, 546].iter().any(|port| (first..=last).contains(port)) {
+                continue;
+            }
             if !is_enforced(first, last) {
                 state.access.warn(format!(
                     "rule {rule} does not keep other sources from UDP ports 68, 546, or 32768 and above, where replies arrive; \
