@@ -2,13 +2,23 @@
 //!
 //! Tests that mostly wait should overlap. But on an overloaded machine, clusters lose their leaders and migrations do
 //! not converge. So a test claims its expected load before it starts anything, and waits until that much is free.
+//!
+//! A claim is an estimate for an undisturbed machine. On a slower one, the daemons of all tests take the CPUs, because they have
+//! priority over VMs, and a VM's process stands still for seconds. So a test also waits while the run queue is long.
 
 use std::cell::RefCell;
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::Write;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Condvar, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
+
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
+/// Enough to keep a CPU busy, with Clippy's idle-priority threads among them.
+const MAX_RUNNABLE_PER_CPU: f64 = 4.0;
+
+static IS_OVERLOADED: AtomicBool = AtomicBool::new(false);
 
 /// The average CPU use of a test, in percent of one core.
 #[derive(Clone, Copy, Debug)]
@@ -38,7 +48,8 @@ impl Load {
 pub fn claim(load: Load) {
     static MACHINE: LazyLock<Budget> = LazyLock::new(|| {
         let cores = thread::available_parallelism().map_or(1, usize::from);
-        Budget::new(100 * cores)
+        thread::spawn(watch_run_queue);
+        Budget::new(100 * cores, || IS_OVERLOADED.load(Ordering::Relaxed))
     });
     thread_local! {
         static HELD: RefCell<Option<Share<'static>>> = const { RefCell::new(None) };
@@ -59,6 +70,25 @@ pub fn claim(load: Load) {
     });
 }
 
+/// Averages over about three seconds, because the load average reacts only after most tests have ended.
+fn watch_run_queue() {
+    let mut average = 0.0;
+    while let Some(runnable) = runnable_per_cpu() {
+        average += (runnable - average) / 30.0;
+        IS_OVERLOADED.store(average > MAX_RUNNABLE_PER_CPU, Ordering::Relaxed);
+        thread::sleep(SAMPLE_INTERVAL);
+    }
+    IS_OVERLOADED.store(false, Ordering::Relaxed);
+}
+
+/// Of the whole machine, also in a container.
+fn runnable_per_cpu() -> Option<f64> {
+    let stat = fs::read_to_string("/proc/stat").ok()?;
+    let (_, rest) = stat.split_once("\nprocs_running ")?;
+    let runnable: f64 = rest.lines().next()?.parse().ok()?;
+    Some(runnable / stat.matches("\ncpu").count().max(1) as f64)
+}
+
 /// Lets `.ci/run` subtract the wait from the time that the test runner reports.
 fn record_wait(wait: Duration) {
     if let Some(path) = std::env::var_os("GODWIT_TEST_WAITS")
@@ -72,6 +102,7 @@ fn record_wait(wait: Duration) {
 /// A weighted semaphore. It serves claims in order, so that small ones cannot starve a large one.
 struct Budget {
     capacity: usize,
+    is_overloaded: fn() -> bool,
     state: Mutex<State>,
     changed: Condvar,
 }
@@ -90,9 +121,10 @@ struct Share<'a> {
 }
 
 impl Budget {
-    fn new(capacity: usize) -> Self {
+    fn new(capacity: usize, is_overloaded: fn() -> bool) -> Self {
         Self {
             capacity,
+            is_overloaded,
             state: Mutex::default(),
             changed: Condvar::new(),
         }
@@ -102,10 +134,10 @@ impl Budget {
         let mut state = self.state();
         let ticket = state.next_ticket;
         state.next_ticket += 1;
-        let is_blocked =
-            |state: &mut State| state.serving != ticket || state.used + percent > self.capacity;
-        let state = self.changed.wait_while(state, is_blocked);
-        let mut state = state.unwrap_or_else(PoisonError::into_inner);
+        while state.serving != ticket || !self.fits(state.used, percent) {
+            let woken = self.changed.wait_timeout(state, SAMPLE_INTERVAL);
+            state = woken.unwrap_or_else(PoisonError::into_inner).0;
+        }
         state.used += percent;
         state.serving += 1;
         self.changed.notify_all();
@@ -113,6 +145,11 @@ impl Budget {
             budget: self,
             percent,
         }
+    }
+
+    /// A few tests always run, because the overload may not be theirs.
+    fn fits(&self, used: usize, percent: usize) -> bool {
+        used + percent <= self.capacity && (used < self.capacity / 4 || !(self.is_overloaded)())
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -133,7 +170,7 @@ mod tests {
 
     #[test]
     fn a_claim_that_would_fit_does_not_overtake_one_that_waits() {
-        let (budget, order) = (&Budget::new(100), &Mutex::new(Vec::new()));
+        let (budget, order) = (&Budget::new(100, || false), &Mutex::new(Vec::new()));
         thread::scope(|scope| {
             let held = [budget.take(30), budget.take(30)];
             for (percent, tickets) in [(100, 3), (10, 4)] {
@@ -150,6 +187,14 @@ mod tests {
             drop(held);
         });
         assert_eq!(*order.lock().unwrap(), [100, 10]);
+    }
+
+    #[test]
+    fn an_overloaded_machine_admits_only_a_few_tests() {
+        let [idle, overloaded] = [|| false, || true].map(|load| Budget::new(200, load));
+        assert!(idle.fits(180, 18) && !idle.fits(190, 18));
+        assert!(overloaded.fits(0, 200) && overloaded.fits(36, 18) && !overloaded.fits(54, 18));
+        assert!(runnable_per_cpu().unwrap() > 0.0);
     }
 
     #[test]

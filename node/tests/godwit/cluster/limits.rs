@@ -44,7 +44,8 @@ fn a_disk_limit_applies_at_once_follows_the_vm_and_can_be_lifted() {
 #[test]
 fn a_cpu_limit_applies_and_can_be_lifted() {
     let cluster = Cluster::of(1);
-    cluster.create_with("g", "chase=2M", "--cpu-limit 0.05");
+    // With the weight of a daemon, so that other tests do not limit it.
+    cluster.create_with("g", "chase=2M", "--cpu-limit 0.05 --cpu-weight 1000");
     let pid = cluster.process_ids(0)[0];
     let used = || rate(|| Some(cpu_time(pid).ok()?.as_secs_f64()));
     let error = cluster.until("the limit applies or fails", |cluster| {
