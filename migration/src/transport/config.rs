@@ -14,6 +14,7 @@ use rustls::crypto::ring::cipher_suite::{
 use rustls::version::TLS13;
 
 use super::addresses::Addresses;
+use super::admission::Purpose;
 use super::cable::Cable;
 use super::error::TransportError;
 use super::floor::LONG_PATH;
@@ -105,7 +106,7 @@ pub struct Tuning {
     pub stall_limit: Duration,
     /// The silence that is tolerated instead of `dead_after` and `stall_limit`, until [`Peer::end_pre_copy`](super::Peer::end_pre_copy).
     pub pre_copy_timeout: Option<Duration>,
-    /// The longest time for making a link, once a peer has connected.
+    /// The longest time for admitting a connection, and for making a link unless `pre_copy_timeout` applies.
     pub handshake_limit: Duration,
     /// The longest payload of a frame on the control and fault streams, in bytes.
     pub max_frame_bytes: u32,
@@ -145,6 +146,14 @@ impl Default for Tuning {
 impl Tuning {
     /// A little more than a default lease, after which the cluster gives the host up anyway.
     pub const PRE_COPY_TIMEOUT: Duration = Duration::from_secs(11);
+
+    /// The longest time for making a link. No VM waits for the first one, and a busy host is slow to start its threads.
+    pub(super) fn link_limit(&self, purpose: Purpose) -> Duration {
+        match (purpose, self.pre_copy_timeout) {
+            (Purpose::Open, Some(timeout)) => with_backoff(timeout),
+            _ => self.handshake_limit,
+        }
+    }
 
     fn idle_timeout(&self) -> Duration {
         self.pre_copy_timeout.map_or(self.dead_after, with_backoff)

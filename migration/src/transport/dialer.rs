@@ -103,7 +103,7 @@ impl Dialer {
     /// Begins the migration of the token, over all addresses of the target that can be reached (MIG-90
     /// to MIG-93).
     ///
-    /// Takes at most [`Tuning::handshake_limit`].
+    /// Takes at most [`Tuning::handshake_limit`], or twice [`Tuning::pre_copy_timeout`] if that is set.
     ///
     /// # Errors
     /// [`TransportError::Refused`], [`TransportError::PinMismatch`], [`TransportError::Version`],
@@ -131,7 +131,7 @@ impl Dialer {
         purpose: Purpose,
         grace: Duration,
     ) -> Result<SourceLink, TransportError> {
-        let limit = self.caller.tuning.handshake_limit;
+        let limit = self.caller.tuning.link_limit(purpose);
         within(Phase::Connect, limit, self.link(&to, purpose, grace)).await
     }
 

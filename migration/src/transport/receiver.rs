@@ -179,7 +179,7 @@ impl Receiver {
         let first = within(Phase::Connect, wait, self.first(purpose)).await?;
         let (ask, source) = (first.ask, first.source);
         let connection = first.connection.clone();
-        let waited = self.door.tuning().handshake_limit;
+        let waited = self.door.tuning().link_limit(purpose);
         let made = within(Phase::Streams, waited, self.link(first)).await;
         if let Err(error) = &made {
             connection.close(error.close_code().varint(), b"connection setup incomplete");

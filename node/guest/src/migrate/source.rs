@@ -15,7 +15,7 @@ use godwit_migration::page::wire::MAX_PAGES;
 use godwit_migration::ports::{DirtyLog, GuestMemory};
 use godwit_migration::report::{Outcome, Receipt};
 use godwit_migration::source::Request;
-use godwit_migration::transport::{Addresses, SourceLink, Token, Tuning};
+use godwit_migration::transport::{Addresses, SourceLink, Token, TransportError, Tuning};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{Epoch, GuestId, MigrationId};
 use godwit_proto::migrate::{DigestMode, Mode, Offer, Transport};
@@ -321,7 +321,11 @@ impl Plan {
     async fn connect(&mut self) -> Result<SourceLink, CodedError> {
         let Reconnect { dialer, addresses } = &self.reconnect;
         let opened = dialer.open(addresses.clone()).await;
-        let mut link = opened.map_err(|error| unreachable(&error))?;
+        let mut link = opened.map_err(|error| match error {
+            TransportError::Stalled { .. } => unreachable(&error)
+                .with_fix("check the load of both hosts and the packet loss between them"),
+            _ => unreachable(&error),
+        })?;
         // The target may grant fewer.
         self.offer.streams = link.bulk.len() as u16;
         driver::settle(&mut link.control).await?;
