@@ -1,6 +1,7 @@
 //! The file of one series: a ring of samples for each resolution, in which a sample's time decides its place (HIS-01).
 //!
-//! So the file never grows, nothing expires by the clock, and damage costs only the samples that it touches.
+//! So the file never grows, nothing expires by the clock, and damage costs only the samples that it touches. An empty slot has a
+//! checksum too, so zeros are damage.
 
 use std::fs::File;
 use std::io;
@@ -12,6 +13,7 @@ use godwit_proto::peer::{HistoryPoint, HistoryQuery};
 const TIERS: [(u32, u32); 4] = HistoryQuery::TIERS;
 const SLOT_BYTES: usize = 40;
 const SLOTS: u32 = TIERS[0].1 + TIERS[1].1 + TIERS[2].1 + TIERS[3].1;
+pub(super) const FILE_BYTES: usize = SLOTS as usize * SLOT_BYTES;
 
 /// The averages of one step of a tier.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -35,11 +37,11 @@ impl Slot {
         self.covered_ms.saturating_sub(before)
     }
 
-    /// `None` for one that is empty or damaged.
+    /// `None` for one that is damaged.
     fn decode(bytes: &[u8; SLOT_BYTES]) -> Option<Self> {
         let words = bytes.as_chunks::<4>().0;
         let word = |index: usize| u32::from_le_bytes(words[index]);
-        (word(0) != 0 && word(9) == crc32c::crc32c(&bytes[..36])).then(|| Self {
+        (word(9) == crc32c::crc32c(&bytes[..36])).then(|| Self {
             number: word(0),
             covered_ms: word(1) & 0xff_ffff,
             marks: (word(1) >> 24) as u8,
@@ -73,6 +75,22 @@ impl SeriesFile {
         options.open(path).map(Self)
     }
 
+    pub(super) fn has_full_length(&self) -> io::Result<bool> {
+        Ok(self.0.metadata()?.len() >= FILE_BYTES as u64)
+    }
+
+    /// Durably replaces each damaged or missing slot with an empty one.
+    pub(super) fn repair(&self) -> io::Result<()> {
+        let (mut content, empty) = (self.content()?, Slot::default().encode());
+        for slot in content.as_chunks_mut().0 {
+            if *slot == [0; SLOT_BYTES] || Slot::decode(slot).is_none() {
+                *slot = empty;
+            }
+        }
+        self.0.write_all_at(&content, 0)?;
+        self.0.sync_data()
+    }
+
     /// Adds the averages of an interval, in milliseconds since 1970. One that is mostly covered already is ignored, because it
     /// can arrive both from its node and in a merged file, or again after a failure.
     pub(super) fn add(&self, began_ms: u64, length_ms: u32, values: [u64; 7]) -> io::Result<()> {
@@ -84,7 +102,7 @@ impl SeriesFile {
         for number in began_ms / step_ms..ended_ms.div_ceil(step_ms) {
             let (from, to) = (number * step_ms, (number + 1) * step_ms);
             let part_ms = (ended_ms.min(to) - began_ms.max(from)) as u32;
-            let (offset, mut slot) = self.allocate(0, from / 1000)?;
+            let (offset, mut slot) = self.slot_for(0, from / 1000)?;
             new_ms += slot.add(part_ms, TIERS[0].0, values);
             changes.push((offset, slot));
         }
@@ -92,7 +110,7 @@ impl SeriesFile {
             return Ok(());
         }
         for (tier, (step, _)) in TIERS.into_iter().enumerate().skip(1) {
-            let (offset, mut slot) = self.allocate(tier, began_ms.midpoint(ended_ms) / 1000)?;
+            let (offset, mut slot) = self.slot_for(tier, began_ms.midpoint(ended_ms) / 1000)?;
             slot.add(length_ms, step, values);
             changes.push((offset, slot));
         }
@@ -103,7 +121,7 @@ impl SeriesFile {
     pub(super) fn mark(&self, at: u64, now: u64, bits: u8) -> io::Result<()> {
         for (tier, (step, count)) in TIERS.into_iter().enumerate() {
             if now.saturating_sub(at) < u64::from(step * (count - 1)) {
-                let (offset, mut slot) = self.allocate(tier, at)?;
+                let (offset, mut slot) = self.slot_for(tier, at)?;
                 slot.marks |= bits;
                 self.0.write_all_at(&slot.encode(), offset)?;
             }
@@ -111,25 +129,19 @@ impl SeriesFile {
         Ok(())
     }
 
-    /// The offset and the content of the slot for `at`, in seconds. A full disk fails here, before any tier has changed.
-    fn allocate(&self, tier: usize, at: u64) -> io::Result<(u64, Slot)> {
+    /// The offset and the content of the slot for `at`, in seconds. Damage fails here, with `InvalidData`.
+    fn slot_for(&self, tier: usize, at: u64) -> io::Result<(u64, Slot)> {
         let (step, count) = TIERS[tier];
         let number = (at / u64::from(step)) as u32;
         let (offset, mut bytes) = (offset(tier, number % count), [0; SLOT_BYTES]);
-        // An unreadable slot is replaced.
-        let _ = self.0.read_at(&mut bytes, offset);
-        let old = Slot::decode(&bytes);
-        if old.is_none() {
-            self.0.write_all_at(&[0; SLOT_BYTES], offset)?;
-        }
+        let read = self.0.read_exact_at(&mut bytes, offset).ok();
+        let old = read.and_then(|()| Slot::decode(&bytes));
+        let old = old.ok_or(io::ErrorKind::InvalidData)?;
         let empty = Slot {
             number,
             ..Slot::default()
         };
-        Ok((
-            offset,
-            old.filter(|slot| slot.number == number).unwrap_or(empty),
-        ))
+        Ok((offset, if old.number == number { old } else { empty }))
     }
 
     /// The points of a query that have samples or marks, and whether any of its slots is damaged.
@@ -141,11 +153,10 @@ impl SeriesFile {
         let before_wrap = wanted.min(count - first % count);
         let mut bytes = self.slots(offset(tier, first % count), before_wrap)?;
         bytes.extend(self.slots(offset(tier, 0), wanted - before_wrap)?);
-        let is_damaged = (bytes.as_chunks().0.iter())
-            .any(|bytes| *bytes != [0; SLOT_BYTES] && Slot::decode(bytes).is_none());
+        let is_damaged = has_damage(&bytes);
         let slots = (u64::from(first)..).zip(bytes.as_chunks().0);
         let slots = Vec::from_iter(slots.filter_map(|(number, bytes)| {
-            Slot::decode(bytes).filter(|slot| u64::from(slot.number) == number)
+            Slot::decode(bytes).filter(|slot| number != 0 && u64::from(slot.number) == number)
         }));
         let length = u64::from(query.step).max(step);
         let point_of = |slot: &Slot| u64::from(slot.number - first) * step / length;
@@ -183,7 +194,7 @@ impl SeriesFile {
             .flat_map(|(step, count)| std::iter::repeat_n(step, count as usize));
         let pairs = own.as_chunks().0.iter().zip(other.as_chunks().0);
         for ((index, step), (own, other)) in (0..).zip(steps).zip(pairs) {
-            let Some(mut new) = Slot::decode(other) else {
+            let Some(mut new) = Slot::decode(other).filter(|slot| slot.number != 0) else {
                 continue;
             };
             let old = Slot::decode(own).unwrap_or_default();
@@ -207,7 +218,7 @@ impl SeriesFile {
         self.0.sync_data()
     }
 
-    /// What is beyond the end of the file is empty.
+    /// What is beyond the end of the file reads as zeros.
     fn slots(&self, offset: u64, count: u32) -> io::Result<Vec<u8>> {
         let mut bytes = vec![0; count as usize * SLOT_BYTES];
         let mut filled = 0;
@@ -221,6 +232,11 @@ impl SeriesFile {
     }
 }
 
+pub(super) fn has_damage(slots: &[u8]) -> bool {
+    let empty = Slot::default().encode();
+    (slots.as_chunks().0.iter()).any(|slot| *slot != empty && Slot::decode(slot).is_none())
+}
+
 fn offset(tier: usize, index: u32) -> u64 {
     let before: u32 = TIERS[..tier].iter().map(|(_, count)| count).sum();
     u64::from(before + index) * SLOT_BYTES as u64
@@ -232,10 +248,11 @@ mod tests {
 
     const NOW: u64 = 1_800_000_000;
     const DAY: u64 = 86_400;
-    const FILE_BYTES: usize = 351_040;
 
     fn file(dir: &tempfile::TempDir, name: &str) -> SeriesFile {
-        SeriesFile::open(&dir.path().join(name), true).unwrap()
+        let file = SeriesFile::open(&dir.path().join(name), true).unwrap();
+        file.repair().unwrap();
+        file
     }
 
     /// The first value of each point.
@@ -271,7 +288,7 @@ mod tests {
             [360]
         );
         assert!(read(&series, 0, NOW, 3000).len() <= 2200);
-        assert!(series.0.metadata().unwrap().len() <= FILE_BYTES as u64);
+        assert_eq!(series.0.metadata().unwrap().len(), 351_040);
     }
 
     #[test]
@@ -287,6 +304,7 @@ mod tests {
         let damaged = offset(0, ((NOW - 300) / 10 % 720) as u32);
         series.0.write_all_at(&[0x55], damaged + 9).unwrap();
         assert_eq!(read(&series, NOW - 600, NOW, 360), [7; 58]);
+        series.repair().unwrap();
         series.add((NOW - 300) * 1000, 10_000, [7; 7]).unwrap();
         series.0.set_len(offset(1, 0) + 3).unwrap();
         assert_eq!(read(&series, NOW - 600, NOW, 360), [7; 59]);

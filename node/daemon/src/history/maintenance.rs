@@ -1,8 +1,6 @@
 //! Marks operations in the history, hands files over to their keepers (HIS-04), and deletes those of deleted objects.
 
 use std::collections::BTreeSet;
-use std::fs;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,9 +12,8 @@ use godwit_proto::id::{NodeId, OperationId};
 use godwit_proto::peer::{HistoryRequest, SeriesId};
 use tokio::time::timeout;
 
-use super::file::SeriesFile;
 use super::keepers::{Keepers, exists};
-use super::{Archive, HANDOVER_TIMEOUT, create, list};
+use super::{Archive, HANDOVER_TIMEOUT};
 use crate::host::clock::{boot_time, now_millis};
 use crate::host::poll::next_poll;
 use crate::vms::processes::ended_logs::EndedLogs;
@@ -34,11 +31,7 @@ impl Archive {
             next_poll(INTERVAL).await;
             let (ended, marks) = self.log.with_state(|state| self.marks(state, &marked));
             let (now, is_idle) = (now_millis().as_millis() / 1000, marks.is_empty());
-            let write = self.with_files(move |dir| {
-                marks
-                    .into_iter()
-                    .try_for_each(|(series, at, bit)| create(dir, series)?.mark(at, now, bit))
-            });
+            let write = self.with_files(move |store| store.mark(&marks, now));
             if is_idle || write.await.is_ok() {
                 marked = ended;
             }
@@ -96,7 +89,7 @@ impl Archive {
             }
             let keepers = self.log.with_state(Keepers::of_cluster);
             if keepers != known
-                && let Ok(all) = self.with_files(list).await
+                && let Ok(all) = self.with_files(|store| store.list()).await
             {
                 let has_moved = |one: &SeriesId| known.of(*one) != keepers.of(*one);
                 pending.extend(all.into_iter().filter(has_moved));
@@ -126,8 +119,8 @@ impl Archive {
         tokio::time::sleep(HANDOVER_PAUSE).await;
         self.merge_into(&others, series).await?;
         if !is_keeper {
-            let path = self.dir.join(series.to_string());
-            self.with_files(move |_| fs::remove_file(path)).await?;
+            self.with_files(move |store| store.remove(&[series]))
+                .await?;
         }
         Ok(true)
     }
@@ -148,7 +141,7 @@ impl Archive {
     /// Merges each file into those of the nodes that are up and would keep it without this one.
     pub(super) async fn hand_over_all(&self) -> Result<(), CodedError> {
         let all = async {
-            for series in self.with_files(list).await? {
+            for series in self.with_files(|store| store.list()).await? {
                 let successors = self.log.with_state(|state| {
                     let mut keepers = Keepers::of_cluster(state);
                     keepers
@@ -166,9 +159,10 @@ impl Archive {
     }
 
     async fn merge_into(&self, nodes: &[NodeId], series: SeriesId) -> Result<(), CodedError> {
-        let read =
-            move |dir: &Path| SeriesFile::open(&dir.join(series.to_string()), false)?.content();
-        let content = self.with_files(read).await?;
+        let now = now_millis().as_millis() / 1000;
+        let content = self
+            .with_files(move |store| store.export(series, now))
+            .await?;
         for node in nodes {
             self.call(*node, HistoryRequest::Merge(series, content.clone()))
                 .await?;
@@ -178,12 +172,11 @@ impl Archive {
 
     async fn clean_up(&self, logs: EndedLogs) {
         let log = self.log.clone();
-        let cleaned = self.with_files(move |dir| {
+        let cleaned = self.with_files(move |store| {
             logs.retain(|guest| log.with_state(|state| state.guest(guest).is_some()));
-            let mut all = list(dir)?;
+            let mut all = store.list()?;
             log.with_state(|state| all.retain(|series| !exists(state, *series)));
-            all.iter()
-                .try_for_each(|series| fs::remove_file(dir.join(series.to_string())))
+            store.remove(&all)
         });
         if let Err(error) = cleaned.await {
             tracing::warn!(%error, "cannot delete the history of deleted objects");

@@ -1,0 +1,372 @@
+//! This node's history files, and an index that notices when one has lost samples (HIS-06).
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+
+use godwit_proto::peer::{HistoryPoint, HistoryQuery, Measurement, SeriesId};
+use godwit_system::atomic_file;
+use serde::{Deserialize, Serialize};
+
+use super::file::{FILE_BYTES, SeriesFile, has_damage};
+
+/// Beside the directory, so that the deletion of the directory is noticed too.
+const INDEX: &str = "history-index.json";
+const MAX_LENGTH_MS: u32 = 600_000;
+
+/// What a copy of a series vouches for, in seconds since 1970. The default is all time.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Coverage {
+    /// The time of the first sample that it has ever had.
+    first: u64,
+    /// It has lost no sample after this time.
+    intact_since: u64,
+}
+
+impl Coverage {
+    /// Of two copies together.
+    pub(super) fn union(self, other: Self) -> Self {
+        Self {
+            first: self.first.min(other.first),
+            intact_since: self.intact_since.min(other.intact_since),
+        }
+    }
+
+    pub(super) fn has_loss(self, query: &HistoryQuery) -> bool {
+        self.first.max(query.from) < self.intact_since.min(query.to)
+    }
+}
+
+/// One node's response to a read, by the names of the series.
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct Found {
+    pub(super) points: BTreeMap<String, Vec<HistoryPoint>>,
+    #[serde(default)]
+    pub(super) coverage: BTreeMap<String, Coverage>,
+}
+
+pub(super) struct Store {
+    dir: PathBuf,
+    /// By the names of the series.
+    index: BTreeMap<String, Coverage>,
+    is_index_saved: bool,
+}
+
+impl Store {
+    pub(super) fn load(dir: PathBuf) -> io::Result<Self> {
+        let path = dir.with_file_name(INDEX);
+        let parsed = fs::read(&path).and_then(|text| Ok(serde_json::from_slice(&text)?));
+        let is_index_saved = parsed.is_ok();
+        let index = match parsed {
+            Ok(index) => index,
+            Err(error) if error.kind() == ErrorKind::NotFound => BTreeMap::new(),
+            Err(error) => {
+                tracing::warn!(%error, file = %path.display(), "cannot read the index of the history; rebuilding it");
+                BTreeMap::from_iter(file_names(&dir)?.map(|name| (name, Coverage::default())))
+            }
+        };
+        Ok(Self {
+            dir,
+            index,
+            is_index_saved,
+        })
+    }
+
+    /// Includes the series whose files are missing.
+    pub(super) fn list(&self) -> io::Result<Vec<SeriesId>> {
+        let unknown = file_names(&self.dir)?.filter(|name| !self.index.contains_key(name));
+        let names = unknown.chain(self.index.keys().cloned());
+        Ok(names.filter_map(|name| name.parse().ok()).collect())
+    }
+
+    /// One file that cannot be written does not keep the others from it. Fails if none can, or if space is lacking, so that the
+    /// measurements are sent again.
+    pub(super) fn record(&mut self, measurements: &[Measurement], now_ms: u64) -> io::Result<()> {
+        let errors = Vec::from_iter(measurements.iter().filter_map(|one| {
+            let length_ms = one.length_ms.min(MAX_LENGTH_MS);
+            let began_ms = now_ms.saturating_sub(u64::from(one.age_ms + length_ms));
+            let add = |file: &SeriesFile| file.add(began_ms, length_ms, one.values);
+            (self.write(one.series, began_ms / 1000, now_ms / 1000, add)).err()
+        }));
+        let have_all_failed = errors.len() == measurements.len();
+        let is_full = |error: &io::Error| {
+            matches!(
+                error.kind(),
+                ErrorKind::StorageFull | ErrorKind::QuotaExceeded
+            )
+        };
+        let mut errors = errors.into_iter();
+        let error = errors.find(|error| have_all_failed || is_full(error));
+        error.map_or(Ok(()), Err).and(self.save_index())
+    }
+
+    pub(super) fn mark(&mut self, marks: &[(SeriesId, u64, u8)], now: u64) -> io::Result<()> {
+        for &(series, at, bit) in marks {
+            self.write(series, now, now, |file| file.mark(at, now, bit))?;
+        }
+        self.save_index()
+    }
+
+    pub(super) fn read(&mut self, query: &HistoryQuery, now: u64) -> io::Result<Found> {
+        let mut series = query.series.clone();
+        if series.is_empty() {
+            series = self.list()?;
+            series.retain(|one| !matches!(one, SeriesId::Pool(..)));
+        }
+        let mut found = Found::default();
+        for name in series.iter().map(ToString::to_string) {
+            let path = self.dir.join(&name);
+            if !self.index.contains_key(&name) && (!path.exists() || self.add(&name, now).is_err())
+            {
+                continue;
+            }
+            let read = SeriesFile::open(&path, false).and_then(|file| file.read(query));
+            let (points, is_damaged) = read.unwrap_or((Vec::new(), true));
+            if is_damaged {
+                // The loss is reported even if the disk does not allow a repair.
+                let _ = self.repair(&name, now);
+            }
+            found.coverage.insert(name.clone(), self.index[&name]);
+            if !points.is_empty() {
+                found.points.insert(name, points);
+            }
+        }
+        Ok(found)
+    }
+
+    /// The file's content and its coverage, for [`Self::merge`] on another node.
+    pub(super) fn export(&mut self, series: SeriesId, now: u64) -> io::Result<Vec<u8>> {
+        let mut content = self.write(series, now, now, intact_content)?;
+        serde_json::to_writer(&mut content, &self.index[&series.to_string()])?;
+        Ok(content)
+    }
+
+    /// The result is durable.
+    pub(super) fn merge(&mut self, series: SeriesId, export: &[u8], now: u64) -> io::Result<()> {
+        let (content, coverage) = export
+            .split_at_checked(FILE_BYTES)
+            .ok_or(ErrorKind::InvalidInput)?;
+        let coverage: Coverage = serde_json::from_slice(coverage).unwrap_or_default();
+        self.write(series, now, now, |file| {
+            intact_content(file)?;
+            file.merge(content, now)
+        })?;
+        let own = self.index.entry(series.to_string()).or_default();
+        self.is_index_saved &= own.union(coverage) == *own;
+        *own = own.union(coverage);
+        self.save_index()
+    }
+
+    pub(super) fn remove(&mut self, series: &[SeriesId]) -> io::Result<()> {
+        let names = Vec::from_iter(series.iter().map(ToString::to_string));
+        for name in &names {
+            self.is_index_saved &= self.index.remove(name).is_none();
+        }
+        // First, or a crash would leave what looks like a loss. On a full disk, the files must make room for it.
+        let saved = self.save_index();
+        for name in names {
+            match fs::remove_file(self.dir.join(name)) {
+                Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
+                _ => {}
+            }
+        }
+        saved.or_else(|_| self.save_index())
+    }
+
+    /// Runs `work` on a file, and again after a repair if it finds damage. A new series begins at `first`.
+    fn write<T>(
+        &mut self,
+        series: SeriesId,
+        first: u64,
+        now: u64,
+        work: impl Fn(&SeriesFile) -> io::Result<T>,
+    ) -> io::Result<T> {
+        let name = series.to_string();
+        if !self.index.contains_key(&name) {
+            self.add(&name, first)?;
+        }
+        let file = self.open(&name)?;
+        if file.has_full_length()? {
+            match work(&file) {
+                Err(error) if error.kind() == ErrorKind::InvalidData => {}
+                result => return result,
+            }
+        }
+        self.repair(&name, now)?;
+        work(&file)
+    }
+
+    /// Creates the file of a series that is not in the index, or adopts the one that is there.
+    fn add(&mut self, name: &str, first: u64) -> io::Result<()> {
+        let is_new = !self.dir.join(name).exists();
+        let created = self.open(name).and_then(|file| file.repair());
+        if created.is_err() && is_new {
+            let _ = fs::remove_file(self.dir.join(name));
+        }
+        created?;
+        let first = if is_new { first } else { 0 };
+        let intact_since = first;
+        self.index.insert(
+            name.into(),
+            Coverage {
+                first,
+                intact_since,
+            },
+        );
+        self.is_index_saved = false;
+        Ok(())
+    }
+
+    /// Records the loss before it removes the evidence.
+    fn repair(&mut self, name: &str, now: u64) -> io::Result<()> {
+        let coverage = self.index.entry(name.into()).or_default();
+        // A file that cannot be repaired comes here with each sample.
+        if coverage.intact_since == coverage.first || now.abs_diff(coverage.intact_since) > 3600 {
+            tracing::warn!(file = %self.dir.join(name).display(), "a history file is damaged or missing; check the disk");
+        }
+        coverage.intact_since = now.max(coverage.first + 1);
+        self.is_index_saved = false;
+        self.save_index()?;
+        self.open(name)?.repair()
+    }
+
+    fn open(&self, name: &str) -> io::Result<SeriesFile> {
+        let open = || SeriesFile::open(&self.dir.join(name), true);
+        open().or_else(|_| fs::create_dir_all(&self.dir).and_then(|()| open()))
+    }
+
+    fn save_index(&mut self) -> io::Result<()> {
+        if let (false, Some(parent)) = (self.is_index_saved, self.dir.parent()) {
+            // The index must not name a file that a power cut could still take away.
+            if let Ok(dir) = File::open(&self.dir) {
+                dir.sync_all()?;
+            }
+            let text = serde_json::to_vec(&self.index)?;
+            atomic_file::replace_in(&File::open(parent)?, INDEX.as_ref(), &text)?;
+            self.is_index_saved = true;
+        }
+        Ok(())
+    }
+}
+
+fn intact_content(file: &SeriesFile) -> io::Result<Vec<u8>> {
+    let content = Some(file.content()?).filter(|content| !has_damage(content));
+    Ok(content.ok_or(ErrorKind::InvalidData)?)
+}
+
+fn file_names(dir: &Path) -> io::Result<impl Iterator<Item = String>> {
+    let entries = match fs::read_dir(dir) {
+        Err(error) if error.kind() == ErrorKind::NotFound => None,
+        entries => Some(entries?),
+    };
+    let entries = entries.into_iter().flatten().flatten();
+    Ok(entries.filter_map(|entry| entry.file_name().into_string().ok()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::FileExt;
+
+    use godwit_proto::id::GuestId;
+
+    use super::*;
+
+    const NOW: u64 = 1_800_000_000;
+    const SERIES: SeriesId = SeriesId::Guest(GuestId::from_bytes([1; 16]));
+
+    fn load(dir: &tempfile::TempDir) -> Store {
+        Store::load(dir.path().join("history")).unwrap()
+    }
+
+    fn sample(series: SeriesId) -> Measurement {
+        Measurement {
+            series,
+            age_ms: 0,
+            length_ms: 10_000,
+            values: [1; 7],
+        }
+    }
+
+    fn last_hour(now: u64) -> HistoryQuery {
+        HistoryQuery::new(Vec::new(), (now - 3600, now), now, 360)
+    }
+
+    fn coverage(store: &mut Store, now: u64) -> Coverage {
+        store.read(&last_hour(now), now).unwrap().coverage[&SERIES.to_string()]
+    }
+
+    fn has_loss(store: &mut Store, now: u64) -> bool {
+        coverage(store, now).has_loss(&last_hour(now))
+    }
+
+    #[test]
+    fn every_loss_is_reported_for_its_time_also_after_new_samples_and_a_restart() {
+        fn open(path: &Path) -> io::Result<File> {
+            File::options().write(true).open(path)
+        }
+        let losses: [fn(&Path) -> io::Result<()>; 7] = [
+            |path| fs::write(path, vec![0; FILE_BYTES]),
+            |path| fs::write(path, vec![0x55; FILE_BYTES]),
+            |path| open(path)?.write_all_at(&[0; 4096], 24_576),
+            |path| open(path)?.set_len(100),
+            |path| fs::remove_file(path),
+            |path| fs::remove_dir_all(path.parent().unwrap()),
+            |path| fs::remove_file(path).and_then(|()| fs::create_dir(path)),
+        ];
+        for (number, lose) in losses.into_iter().enumerate() {
+            for is_running in [false, true] {
+                let dir = tempfile::tempdir().unwrap();
+                let mut store = load(&dir);
+                store.record(&[sample(SERIES)], (NOW - 600) * 1000).unwrap();
+                assert!(!has_loss(&mut store, NOW));
+                lose(&store.dir.join(SERIES.to_string())).unwrap();
+                if is_running {
+                    let _ = store.record(&[sample(SERIES)], NOW * 1000);
+                }
+                assert!(has_loss(&mut load(&dir), NOW + 10), "{number}");
+                assert!(has_loss(&mut load(&dir), NOW + 20), "{number}");
+                assert_eq!(has_loss(&mut load(&dir), NOW + 4000), number == 6);
+            }
+        }
+    }
+
+    #[test]
+    fn a_loss_follows_a_file_to_a_new_keeper_and_ends_with_an_intact_copy() {
+        let dirs = [(); 3].map(|()| tempfile::tempdir().unwrap());
+        let [mut damaged, mut intact, mut new] = dirs.each_ref().map(load);
+        for store in [&mut damaged, &mut intact] {
+            store.record(&[sample(SERIES)], (NOW - 600) * 1000).unwrap();
+        }
+        fs::remove_dir_all(&damaged.dir).unwrap();
+        new.record(&[sample(SERIES)], (NOW - 60) * 1000).unwrap();
+        new.merge(SERIES, &damaged.export(SERIES, NOW).unwrap(), NOW)
+            .unwrap();
+        assert!(has_loss(&mut new, NOW));
+        let both = coverage(&mut new, NOW).union(coverage(&mut intact, NOW));
+        assert!(!both.has_loss(&last_hour(NOW)));
+        intact
+            .merge(SERIES, &new.export(SERIES, NOW).unwrap(), NOW)
+            .unwrap();
+        damaged
+            .merge(SERIES, &intact.export(SERIES, NOW).unwrap(), NOW)
+            .unwrap();
+        assert!(!has_loss(&mut intact, NOW) && !has_loss(&mut damaged, NOW));
+        damaged.remove(&[SERIES]).unwrap();
+        assert_eq!(load(&dirs[0]).list().unwrap(), []);
+    }
+
+    #[test]
+    fn a_batch_is_not_confirmed_if_one_of_its_files_lacks_space() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut store = load(&dir);
+        let batch = [SERIES, SeriesId::Guest(GuestId::from_bytes([2; 16]))].map(sample);
+        let second = store.dir.join(batch[1].series.to_string());
+        fs::create_dir(&store.dir).unwrap();
+        std::os::unix::fs::symlink("/dev/full", &second).unwrap();
+        store.record(&batch, NOW * 1000).unwrap_err();
+        fs::remove_file(&second).unwrap();
+        fs::create_dir(&second).unwrap();
+        store.record(&batch, NOW * 1000).unwrap();
+    }
+}
