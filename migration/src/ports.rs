@@ -10,7 +10,7 @@ use std::time::Duration;
 
 pub use godwit_page_codec::{GuestMemory, PAGE_BYTES, PortError};
 use godwit_proto::codes::CodedError;
-use godwit_proto::migrate::DiskRun;
+use godwit_proto::migrate::{DiskRun, NicFrame};
 
 /// The log of pages that the guest and its devices write.
 pub trait DirtyLog: Send + Sync {
@@ -92,7 +92,18 @@ pub trait Pausable: Send + Sync {
     /// # Errors
     /// When the kernel refuses.
     fn relinquish(&self) -> Result<(), PortError>;
+    /// Takes the frames that wait for a paused guest, up to about `limit` bytes. Does not block.
+    fn take_frames(&self, _limit: usize) -> Vec<NicFrame> {
+        Vec::new()
+    }
+    /// A function that queues such frames for this guest.
+    fn frame_sink(&self) -> FrameSink {
+        Box::new(drop)
+    }
 }
+
+/// Does not block, and does not keep the guest alive.
+pub type FrameSink = Box<dyn Fn(Vec<NicFrame>) + Send + Sync>;
 
 /// What the memory of a guest in post-copy reports.
 #[derive(Debug)]

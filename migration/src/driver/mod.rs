@@ -21,6 +21,7 @@ mod fault_stream;
 mod first_frame;
 mod handover_gate;
 mod hello;
+mod late_frames;
 mod measuring;
 mod pages;
 mod queue;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::frame::FrameKind;
-use godwit_proto::migrate::{FromSource, FromTarget, Offer, PageRun, VERSIONS};
+use godwit_proto::migrate::{FromSource, FromTarget, Mode, Offer, PageRun, VERSIONS};
 use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{Instant as TokioInstant, sleep_until, timeout};
@@ -14,6 +14,7 @@ use super::disk_requests::DiskRequests;
 use super::endpoints::Endpoints;
 use super::fault_stream::FaultStream;
 use super::hello::settle;
+use super::late_frames::LateFrames;
 use super::measuring::MeasuredLog;
 use super::rounds::Rounds;
 use super::source_inbox::{Happening, from_target, listen};
@@ -118,6 +119,7 @@ pub async fn migrate(
             _ => None,
         };
         let after_resume = first_frame::heard(&mut driver.heard, of_link).await;
+        driver.forward_frames().await;
         // A time longer than the whole migration cannot be true.
         if let Some(after_resume) = after_resume.filter(|&time| time <= begin.elapsed()) {
             receipt.note_first_frame(after_resume);
@@ -193,6 +195,9 @@ struct Driver {
     urgent: bool,
     /// `Some` if the guest has hints, and the target can use them.
     disk_requests: Option<DiskRequests>,
+    /// Whether the target has the same taps.
+    is_local: bool,
+    late_frames: LateFrames,
 }
 
 impl Driver {
@@ -216,6 +221,8 @@ impl Driver {
             pages: offer.pages,
             urgent: offer.urgent,
             disk_requests: None,
+            is_local: offer.mode == Mode::Local,
+            late_frames: LateFrames::default(),
             log: MeasuredLog::new(guest.log.clone(), offer.pages, estimate),
             sent,
             first_pages: |memory| memory.populated(),
@@ -261,6 +268,10 @@ impl Driver {
                     }
                     Happening::Event(Event::Cancel)
                 }
+                () = self.late_frames.next_poll() => {
+                    self.forward_frames().await;
+                    continue;
+                }
                 _ = show.tick() => {
                     // It does not matter whether anything receives the progress.
                     let at = begin.elapsed();
@@ -271,7 +282,14 @@ impl Driver {
             if let Some(event) = self.take(happening).await {
                 let commands = machine.handle(event, begin.elapsed());
                 self.carry_out(commands).await;
+                self.forward_frames().await;
             }
+        }
+    }
+
+    async fn forward_frames(&mut self) {
+        if let Some(frames) = self.late_frames.take(&*self.guest.guest) {
+            self.say(&frames).await;
         }
     }
 
@@ -310,6 +328,7 @@ impl Driver {
             }
             Happening::FromLink(number, event) if number == self.number && self.live.is_some() => {
                 if let Event::Control(FromTarget::Accept(accept)) = &event {
+                    self.late_frames.is_supported = accept.takes_frames && !self.is_local;
                     if !accept.retained {
                         self.sent.digests().forget(0, self.pages);
                     }
@@ -472,6 +491,7 @@ impl Driver {
                     });
                 }
                 Command::ResumeGuest => {
+                    self.late_frames.stop();
                     let guest = self.guest.guest.clone();
                     self.work(Step::ResumeGuest, move || {
                         guest.resume()?;
@@ -496,6 +516,7 @@ impl Driver {
                 Command::SendPages { run, requested } => self.send_pages(run, requested).await,
                 Command::Redial => self.redial(),
                 Command::Relinquish(epoch) => {
+                    self.late_frames.start();
                     // If the kernel refuses to release the disks, the target cannot lock them; it
                     // then reports that the guest did not start.
                     if let Err(error) = self.guest.guest.relinquish() {

@@ -274,7 +274,9 @@ impl Driver {
                     post_copy: prepared.following.is_some(),
                     retained: prepared.retained,
                     reads_disks: true,
+                    takes_frames: true,
                 };
+                self.told.deliver_frames_to(prepared.guest.frame_sink());
                 let sender = self.sender.clone();
                 let answer =
                     move |found| drop(sender.send(Happening::DiskPagesFound(Box::new(found))));

@@ -1,7 +1,7 @@
 //! Messages and links that reach the target's driver. Each link has a number.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 use std::vec::Drain;
 
@@ -14,6 +14,7 @@ use super::hello::settle;
 use super::pages::Destination;
 use super::target::Prepared;
 use crate::locked;
+use crate::ports::FrameSink;
 use crate::target::Event;
 use crate::transport::{CloseCode, FrameReceiver, Peer, Receiver, TargetLink, TransportError};
 
@@ -65,6 +66,14 @@ struct Backlog {
     waiting: AtomicUsize,
     room: Notify,
     held: Mutex<Held>,
+    frames: OnceLock<FrameSink>,
+}
+
+impl Told {
+    /// Frames bypass the driver, which may be waiting for the guest's reply to one.
+    pub(super) fn deliver_frames_to(&self, sink: FrameSink) {
+        self.backlog.frames.get_or_init(|| sink);
+    }
 }
 
 /// Batches of which the driver has not heard yet.
@@ -227,6 +236,12 @@ pub(super) async fn listen(mut control: FrameReceiver, events: Events) {
         events.room().await;
         let event = match control.next().await {
             Ok(frame) => match FromSource::from_frame(&frame) {
+                Ok(FromSource::Frames(frames))
+                    if let Some(sink) = events.told.backlog.frames.get() =>
+                {
+                    sink(frames);
+                    continue;
+                }
                 Ok(message) => Event::Control(message),
                 Err(error) => return events.tell(events.malformed(&error)),
             },

@@ -282,7 +282,10 @@ fn said_by_source(message: &FromSource) -> Option<Step> {
         FromSource::PushDone => Step::SendPushDone,
         FromSource::Recover { .. } => Step::SendRecover,
         FromSource::Abort(_) => Step::SourceAbort,
-        FromSource::Ping { .. } | FromSource::Pong { .. } | FromSource::DiskPages(_) => {
+        FromSource::Ping { .. }
+        | FromSource::Pong { .. }
+        | FromSource::DiskPages(_)
+        | FromSource::Frames(_) => {
             return None;
         }
     })

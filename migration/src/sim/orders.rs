@@ -80,6 +80,7 @@ fn any_from_target(random: &mut Random) -> FromTarget {
             retained: random.below(2) == 0,
             post_copy: random.below(4) > 0,
             reads_disks: true,
+            takes_frames: true,
         }),
         1 => FromTarget::Refuse(vec![error(); random.below(3) as usize]),
         11 => FromTarget::GaveUp,

@@ -89,6 +89,17 @@ pub enum FromSource {
     },
     /// Only for a target that [reads disks](super::Accept::reads_disks).
     DiskPages(Box<DiskPages>),
+    /// After the handover, and only for a target that [takes frames](super::Accept::takes_frames).
+    Frames(Vec<NicFrame>),
+}
+
+/// A frame that reached the source for a guest that was paused already.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct NicFrame {
+    /// The ID of the NIC.
+    pub nic: String,
+    /// The frame, after its virtio header.
+    pub bytes: Vec<u8>,
 }
 
 /// How memory follows a paused guest.

@@ -84,6 +84,9 @@ pub struct Accept {
     /// Whether the target understands [`FromSource::DiskPages`](super::FromSource::DiskPages).
     #[rkyv(with = Optional<{ field::name("accept.disks") }>)]
     pub reads_disks: bool,
+    /// Whether the target understands [`FromSource::Frames`](super::FromSource::Frames).
+    #[rkyv(with = Optional<{ field::name("accept.frames") }>)]
+    pub takes_frames: bool,
 }
 
 /// The target's part of the blackout, in nanoseconds, by its own clock.

@@ -12,6 +12,7 @@
 //!   Switch, (last pages | Missing), State ---------->  the guest is paused
 //!   <---------------------------------------- Ready    all pages, state restored
 //!   Relinquish ------------------------------------->  the source never runs this epoch again
+//!   Frames ----------------------------------------->  what the paused guest could not receive
 //!   <-------------------------------------- Resumed    ... post-copy: PageRequest, pages, PushDone
 //!   <------------------------------------- Complete    committed; the source frees memory
 //!   <----------------------------------- FirstFrame    for the receipt; nothing depends on it
@@ -28,7 +29,7 @@ mod offer;
 mod terms;
 
 pub use disk_pages::{DiskPages, DiskPagesFound, DiskRun};
-pub use from_source::{FromSource, PageRun, RoundTotals, RunDigest, SwitchKind};
+pub use from_source::{FromSource, NicFrame, PageRun, RoundTotals, RunDigest, SwitchKind};
 pub use from_target::{Accept, FromTarget, ResumeTimes};
 pub use offer::{DigestMode, Mode, Offer, OfferedDevice, Retained};
 pub use terms::{

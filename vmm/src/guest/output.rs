@@ -1,9 +1,10 @@
-//! The output of a VM that has a standby, and its NICs at a takeover.
+//! The output of a VM that has a standby, and its NICs at a takeover or a handover.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use godwit_proto::cluster::LeaseProfile;
+use godwit_proto::migrate::NicFrame;
 
 use super::{Guest, GuestError, OutputGate};
 use crate::devices::virtio::net::NetHandle;
@@ -20,6 +21,24 @@ impl Guest {
             .cards()
             .iter()
             .for_each(NetHandle::discard_input);
+    }
+
+    /// Takes the frames that wait for a paused guest, up to about `limit` bytes.
+    pub fn take_frames(&self, mut limit: usize) -> Vec<NicFrame> {
+        let cards = self.machine.cards();
+        Vec::from_iter(cards.iter().flat_map(|card| card.take_frames(&mut limit)))
+    }
+
+    /// A function that queues such frames for this guest. It does not keep the guest alive.
+    pub fn frame_sink(&self) -> impl Fn(Vec<NicFrame>) + Send + Sync + use<> {
+        let cards = self.machine.cards();
+        move |frames| {
+            for NicFrame { nic, bytes } in frames {
+                if let Some(card) = cards.iter().find(|card| card.id() == nic) {
+                    card.queue_frame(bytes);
+                }
+            }
+        }
     }
 
     /// As [`Guest::announce`], until the old primary's lease has expired. If that was frozen, it can still release frames

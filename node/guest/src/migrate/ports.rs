@@ -228,6 +228,14 @@ impl ports::Pausable for GuestPort {
         Ok(state)
     }
 
+    fn take_frames(&self, limit: usize) -> Vec<godwit_proto::migrate::NicFrame> {
+        self.guest.take_frames(limit)
+    }
+
+    fn frame_sink(&self) -> ports::FrameSink {
+        Box::new(self.guest.frame_sink())
+    }
+
     fn restore(&self, state: &[u8]) -> Result<(), PortError> {
         self.mirrors.check_ready_to_take_over()?;
         Ok(self.guest.take_state(state)?)

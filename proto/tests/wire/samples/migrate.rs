@@ -3,7 +3,8 @@
 use godwit_proto::id::{Epoch, GuestId, MigrationId};
 use godwit_proto::migrate::{
     Accept, DigestMode, DiskPages, DiskPagesFound, DiskRun, FromSource, FromTarget, LIMITS, Mode,
-    Offer, OfferedDevice, PageRun, ResumeTimes, Retained, RoundTotals, RunDigest, SwitchKind,
+    NicFrame, Offer, OfferedDevice, PageRun, ResumeTimes, Retained, RoundTotals, RunDigest,
+    SwitchKind,
 };
 use godwit_proto::record::Record;
 
@@ -71,6 +72,10 @@ pub(super) fn samples() -> Vec<Sample> {
         FromSource::Abort(coded_error()),
         FromSource::Ping { nonce: 5 },
         FromSource::Pong { nonce: 6 },
+        FromSource::Frames(vec![NicFrame {
+            nic: "net0".into(),
+            bytes: vec![7; 72],
+        }]),
         FromSource::DiskPages(Box::new(DiskPages {
             id: 3,
             disk: "root".into(),
@@ -86,7 +91,11 @@ pub(super) fn samples() -> Vec<Sample> {
         FromTarget::Accept(Accept {
             retained: true,
             post_copy: true,
-            reads_disks: false,
+            ..Accept::default()
+        }),
+        FromTarget::Accept(Accept {
+            takes_frames: true,
+            ..Accept::default()
         }),
         FromTarget::Accept(Accept {
             reads_disks: true,
@@ -225,12 +234,14 @@ fn source_name(message: &FromSource) -> &'static str {
         FromSource::Ping { .. } => "ping",
         FromSource::Pong { .. } => "pong",
         FromSource::DiskPages(_) => "disk-pages",
+        FromSource::Frames(_) => "frames",
     }
 }
 
 fn target_name(message: &FromTarget) -> &'static str {
     match message {
         FromTarget::Accept(accept) if accept.reads_disks => "accept-reads-disks",
+        FromTarget::Accept(accept) if accept.takes_frames => "accept-takes-frames",
         FromTarget::Accept(_) => "accept",
         FromTarget::DiskPagesFound(_) => "disk-pages-found",
         FromTarget::Refuse(_) => "refuse",

@@ -25,6 +25,7 @@ mod counters;
 mod data_path;
 mod device;
 mod first_frame;
+mod forwarded;
 mod persist;
 mod rx;
 mod shared;

@@ -109,6 +109,9 @@ impl RxWorker {
         mergeable: bool,
         account: Account,
     ) -> Self {
+        if queue.index == 0 {
+            shared.forwarded.attach(queue.kick.try_clone().ok());
+        }
         Self {
             shared,
             tap,
@@ -142,6 +145,9 @@ impl RxWorker {
 
     /// Returns the queue, with the buffers that hold no frame back on the ring.
     pub(super) fn finish(mut self) -> ActiveQueue {
+        if self.queue.index == 0 {
+            self.shared.forwarded.detach();
+        }
         if self.partial.is_some() {
             self.shared.counters.rx_dropped.add(1);
         }
@@ -215,6 +221,20 @@ impl RxWorker {
             return Ok(Step::Starved);
         }
         let room = self.room_for_frame();
+        if self.has_forwarded()
+            && let Some(frame) = self.shared.forwarded.pop()
+        {
+            if !self.shared.link_up() || !self.mergeable && frame.len() > room {
+                self.shared.counters.rx_dropped.add(1);
+                return Ok(Step::Frame);
+            }
+            self.spill[..frame.len()].copy_from_slice(&frame);
+            self.partial = Some(Partial {
+                len: frame.len(),
+                placed: 0,
+            });
+            return self.step();
+        }
         let count = if self.mergeable {
             self.segments.len()
         } else {
@@ -248,6 +268,10 @@ impl RxWorker {
             self.shared.counters.rx_dropped.add(1);
         }
         Ok(Step::Frame)
+    }
+
+    fn has_forwarded(&self) -> bool {
+        self.queue.index == 0 && self.shared.forwarded.has_frames()
     }
 
     fn room_for_frame(&self) -> usize {
@@ -416,8 +440,8 @@ impl Handler for RxWorker {
 
     fn handle(&mut self, token: u64, poller: &mut Poller) -> ControlFlow<()> {
         // New buffers are taken when a frame needs them, so a kick matters only while the guest has
-        // run out of them.
-        if token == KICK && !self.starved {
+        // run out of them, or for a forwarded frame.
+        if token == KICK && !self.starved && !self.has_forwarded() {
             return ControlFlow::Continue(());
         }
         let mut result = Ok(());

@@ -6,10 +6,13 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::Instant;
 
+use godwit_proto::migrate::NicFrame;
+
 use super::announce::rarp_request;
-use super::config::{NetConfig, STATUS_ANNOUNCE, STATUS_LINK_UP};
+use super::config::{HEADER_BYTES, MAX_FRAME_BYTES, NetConfig, STATUS_ANNOUNCE, STATUS_LINK_UP};
 use super::counters::NetCounters;
 use super::first_frame::FirstFrame;
+use super::forwarded::Forwarded;
 use super::tap::TapQueue;
 use super::vhost::Switch;
 use crate::devices::output::OutputGate;
@@ -34,6 +37,7 @@ pub(super) struct Shared {
     pub(super) counters: NetCounters,
     /// The guest's first frame since the card became active.
     pub(super) first_frame: FirstFrame,
+    pub(super) forwarded: Forwarded,
     /// Refers back to this while the NIC is active, so the NIC quiesces it when it is dropped.
     pub(super) switch: Arc<Switch>,
     driver: Mutex<Option<Driver>>,
@@ -175,6 +179,37 @@ impl NetHandle {
         for tap in self.shared.taps.iter().filter_map(Weak::upgrade) {
             tap.discard();
         }
+    }
+
+    pub(crate) fn id(&self) -> &str {
+        &self.shared.id
+    }
+
+    /// Takes the frames that wait in the tap, as long as `budget` has bytes left. It drops multicast and the frames for other
+    /// NICs, which switches have flooded to the next host too.
+    pub(crate) fn take_frames(&self, budget: &mut usize) -> Vec<NicFrame> {
+        let (mut frames, mut buffer) = (Vec::new(), vec![0; HEADER_BYTES + MAX_FRAME_BYTES]);
+        for tap in self.shared.taps.iter().filter_map(Weak::upgrade) {
+            while *budget > 0
+                && let Some(packet) = tap.receive(&mut buffer)
+            {
+                *budget = budget.saturating_sub(packet.len());
+                if packet.get(HEADER_BYTES..).and_then(<[u8]>::first_chunk)
+                    == self.shared.mac.as_ref()
+                {
+                    frames.push(NicFrame {
+                        nic: self.id().into(),
+                        bytes: packet.into(),
+                    });
+                }
+            }
+        }
+        frames
+    }
+
+    /// Has the guest receive a frame of [`Self::take_frames`].
+    pub(crate) fn queue_frame(&self, bytes: Vec<u8>) {
+        self.shared.forwarded.push(bytes);
     }
 
     /// The card's statistics.

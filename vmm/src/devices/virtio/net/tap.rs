@@ -242,6 +242,15 @@ impl TapQueue {
         (&self.file).write(packet).map(|_| ())
     }
 
+    /// The next frame with its header, if one is waiting.
+    pub(super) fn receive<'a>(&self, buffer: &'a mut [u8]) -> Option<&'a [u8]> {
+        let length = (&self.file)
+            .read(buffer)
+            .ok()
+            .filter(|length| *length > 0)?;
+        buffer.get(..length)
+    }
+
     /// Drops the frames that wait in the queue.
     pub(super) fn discard(&self) {
         for _ in 0..MAX_DISCARDED {

@@ -1,4 +1,4 @@
-//! NICs of a primary and of a standby.
+//! NICs of a primary and of a standby, and at a handover.
 
 use godwit_testkit::{stays_true, until};
 
@@ -54,6 +54,29 @@ fn a_full_gate_leaves_frames_in_the_ring_and_does_not_delay_a_pause() {
     });
     gate.release(gate.mark());
     assert_eq!(rig.tx.wait_used(), (head, 0));
+}
+
+#[test]
+fn frames_for_a_paused_guest_reach_it_on_the_next_host() {
+    let [(mut source, far), (mut target, _far)] = [(); 2].map(|()| Rig::stand_in(MERGEABLE));
+    let to = |mac: [u8; 6], length| [&mac, &frame(length, length)[6..]].concat();
+    let frames = [to(MAC, 60), to([0xff; 6], 60), to(MAC, 4000), to(MAC, 70)];
+    let _queues = source.device.quiesce();
+    for frame in &frames {
+        far.send(&packet(frame)).unwrap();
+    }
+    let taken = source.device.handle().take_frames(&mut 4000);
+    assert_eq!(taken.len(), 2);
+    target.post_receive(4, 1536);
+    let invalid = [Vec::new(), vec![0; 70_000]];
+    for bytes in invalid
+        .into_iter()
+        .chain(taken.into_iter().map(|frame| frame.bytes))
+    {
+        target.device.handle().queue_frame(bytes);
+    }
+    assert_eq!(target.receive().0, frames[0]);
+    assert_eq!(target.receive().0, frames[2]);
 }
 
 #[test]
