@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use godwit_proto::api::{CreateGuest, Guest, Hardware, Intent, LabelMap};
 use godwit_proto::codes::CodedError;
 use godwit_proto::device::Queues;
-use godwit_proto::settings::{self, Effect, Values};
+use godwit_proto::settings::{self, Effect, Setting, Values};
 use serde_json::Value;
 
 use crate::change::{Change, Step};
@@ -171,8 +171,19 @@ fn update<'a>(
     let is_live = vm.node.is_some() && vm.intent == Intent::Running && intent.is_none();
 
     let changes = settings.changes(&mut change, is_live);
+    // An address and ports need their NIC, which may be new.
+    let is_known = |network: &str| {
+        vm.networks
+            .iter()
+            .any(|nic| nic.network.name == network || nic.network.id == network)
+    };
+    let has_new_network = devices.nics.iter().any(|nic| !is_known(&nic.network));
+    let effect = |setting: &Setting| match setting.name {
+        "address" | "ports" if has_new_network => Effect::Stopped,
+        _ => setting.effect,
+    };
     let part = |effects: &[Effect]| {
-        let values = changes.only(|setting| effects.contains(&setting.effect));
+        let values = changes.only(|setting| effects.contains(&effect(setting)));
         Some(values).filter(|values| !values.is_empty())
     };
     // Before a migration, because placement rules select VMs by their labels.

@@ -26,6 +26,8 @@ pub(crate) struct Record {
 #[derive(Clone, Copy)]
 enum Shape {
     Text,
+    /// Text with commas, or a list of its parts.
+    Joined,
     Flag,
     /// A flag, which an export shows as a map with a `state` if it is on.
     FlagOrStatus,
@@ -390,7 +392,9 @@ impl Shape {
                 Number(if zero.is_empty() { min } else { 0 }, max)
             }
             Kind::Choice { choices } => Self::Chosen(choices),
-            Kind::Text | Kind::Order => Text,
+            Kind::Order => Self::Joined,
+            Kind::Text if setting.name == "ports" => Self::Joined,
+            Kind::Text => Text,
             Kind::Labels => Labels(&Removable(&Text)),
             Kind::Failover => OneOf(&["never"], &RESTART),
         }
@@ -427,7 +431,16 @@ impl Shape {
                 let found = named.remove("name").or_else(|| named.remove("id"));
                 found.ok_or_else(|| wrong("a name or an ID"))
             }
-            (Text | Reference, _) => node.text().map(Value::from).ok_or_else(|| wrong("text")),
+            (Self::Joined, Content::List(items)) => {
+                let parts = Option::<Vec<_>>::from_iter(items.iter().map(Node::text));
+                Ok(parts
+                    .ok_or_else(|| wrong("text, or a list of texts"))?
+                    .join(",")
+                    .into())
+            }
+            (Text | Self::Joined | Reference, _) => {
+                node.text().map(Value::from).ok_or_else(|| wrong("text"))
+            }
             (Self::FlagOrStatus, Content::Map(entries))
                 if entries.iter().any(|entry| entry.key == "state") =>
             {

@@ -127,3 +127,15 @@ fn a_huge_object_is_rejected_before_it_is_converted() {
     );
     assert_rejected(&[(&text, "1: this object is too large")]);
 }
+
+#[test]
+fn ports_can_be_a_list_and_follow_the_first_nic() {
+    let text = "{name: web, ports: [80, 53/udp], networks: [{network: nat}]}";
+    let ports = json!({"ports": "80,53/udp"});
+    assert_eq!(steps(web(), text), [policy(&ports)]);
+    let without_nic = Guest {
+        networks: Vec::new(),
+        ..web()
+    };
+    assert_eq!(steps(without_nic, text)[1..], [hardware(&ports)]);
+}
