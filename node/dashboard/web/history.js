@@ -22,7 +22,7 @@ const STYLES = ['send', 'write'];
 const MARKS = ['migration', 'failover', 'backup'];
 /** With more marks, their letters would overlap. */
 const MAX_LETTERS = 40;
-export const INCOMPLETE = 'Samples may be missing, because their files were damaged or deleted, or nodes that store them did not respond.';
+export const INCOMPLETE = 'Samples may be missing, because their files were damaged, deleted or out of space, or nodes that store them did not respond.';
 
 /** @type {(most: number, format: Chart[1]) => number} */
 function axisEnd(most, format) {

@@ -79,7 +79,7 @@ impl Archive {
     /// Never returns.
     pub(crate) async fn maintain(self: Arc<Self>, logs: EndedLogs) {
         let (mut known, mut pending) = (Keepers::default(), BTreeSet::new());
-        let mut next_cleanup = boot_time();
+        let (mut next_cleanup, mut was_up) = (boot_time(), true);
         loop {
             next_poll(INTERVAL).await;
             // A state that lags behind would lack new objects.
@@ -95,6 +95,16 @@ impl Archive {
                 pending.extend(all.into_iter().filter(has_moved));
                 known = keepers;
             }
+            let is_up = self.log.with_state(|state| state.holds_lease(self.me));
+            let has_returned = is_up && !was_up;
+            was_up = is_up;
+            let outdated = self.with_files(move |store| {
+                if has_returned {
+                    store.note_absence();
+                }
+                Ok(store.take_outdated())
+            });
+            pending.extend(outdated.await.unwrap_or_default());
             for series in pending.clone() {
                 if self.hand_over(series, &known).await.unwrap_or(false) {
                     pending.remove(&series);

@@ -6,6 +6,7 @@
 //! a keeper -- Merge --> the keepers of its files, when the nodes have changed, and before it is removed
 //! ```
 
+mod coverage;
 mod file;
 mod keepers;
 mod maintenance;
@@ -28,8 +29,9 @@ use godwit_proto::peer::{
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
+use self::coverage::Coverage;
 use self::keepers::{COPIES, Keepers};
-use self::store::{Coverage, Found, Store};
+use self::store::{Found, Store};
 use crate::consensus::cluster_log::ClusterLog;
 use crate::host::clock::now_millis;
 use crate::rpc::peer::{ask, parse_document, peer_of};
@@ -189,7 +191,7 @@ impl Archive {
             let mut store = store.lock_owned().await;
             run_blocking(move || match &mut *store {
                 Some(store) => work(store),
-                None => work(store.insert(Store::load(dir)?)),
+                None => work(store.insert(Store::load(dir, now_millis().as_millis() / 1000)?)),
             })
             .await
         });

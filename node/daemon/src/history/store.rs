@@ -1,6 +1,6 @@
 //! This node's history files, and an index that notices when one has lost samples (HIS-06).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -9,34 +9,14 @@ use godwit_proto::peer::{HistoryPoint, HistoryQuery, Measurement, SeriesId};
 use godwit_system::atomic_file;
 use serde::{Deserialize, Serialize};
 
+use super::coverage::Coverage;
 use super::file::{FILE_BYTES, SeriesFile, has_damage};
 
-/// Beside the directory, so that the deletion of the directory is noticed too.
-const INDEX: &str = "history-index.json";
+/// Beside the directory and not named like it, so that the deletion of all history is noticed too.
+const INDEX: &str = "series-index.json";
+/// Samples of consecutive requests are at most this many seconds apart.
+const MAX_GAP: u64 = 20;
 const MAX_LENGTH_MS: u32 = 600_000;
-
-/// What a copy of a series vouches for, in seconds since 1970. The default is all time.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Coverage {
-    /// The time of the first sample that it has ever had.
-    first: u64,
-    /// It has lost no sample after this time.
-    intact_since: u64,
-}
-
-impl Coverage {
-    /// Of two copies together.
-    pub(super) fn union(self, other: Self) -> Self {
-        Self {
-            first: self.first.min(other.first),
-            intact_since: self.intact_since.min(other.intact_since),
-        }
-    }
-
-    pub(super) fn has_loss(self, query: &HistoryQuery) -> bool {
-        self.first.max(query.from) < self.intact_since.min(query.to)
-    }
-}
 
 /// One node's response to a read, by the names of the series.
 #[derive(Default, Serialize, Deserialize)]
@@ -46,38 +26,66 @@ pub(super) struct Found {
     pub(super) coverage: BTreeMap<String, Coverage>,
 }
 
+/// By the names of the series.
+#[derive(Default, Serialize, Deserialize)]
+struct Index {
+    files: BTreeMap<String, Coverage>,
+    /// The beginnings of the first and the last sample that could not be written, until they are sent again.
+    unwritten: BTreeMap<String, [u64; 2]>,
+}
+
 pub(super) struct Store {
     dir: PathBuf,
-    /// By the names of the series.
-    index: BTreeMap<String, Coverage>,
+    index: Index,
     is_index_saved: bool,
+    /// The series whose copy differs from that of the other keeper.
+    outdated: BTreeSet<SeriesId>,
 }
 
 impl Store {
-    pub(super) fn load(dir: PathBuf) -> io::Result<Self> {
+    pub(super) fn load(dir: PathBuf, now: u64) -> io::Result<Self> {
         let path = dir.with_file_name(INDEX);
         let parsed = fs::read(&path).and_then(|text| Ok(serde_json::from_slice(&text)?));
         let is_index_saved = parsed.is_ok();
-        let index = match parsed {
-            Ok(index) => index,
-            Err(error) if error.kind() == ErrorKind::NotFound => BTreeMap::new(),
-            Err(error) => {
+        let index = parsed.or_else(|error: io::Error| {
+            // Earlier losses are unknown now.
+            let files = BTreeMap::from_iter(file_names(&dir)?.map(|name| (name, Coverage::lost(0, now))));
+            if !files.is_empty() {
                 tracing::warn!(%error, file = %path.display(), "cannot read the index of the history; rebuilding it");
-                BTreeMap::from_iter(file_names(&dir)?.map(|name| (name, Coverage::default())))
             }
-        };
-        Ok(Self {
+            io::Result::Ok(Index { files, ..Index::default() })
+        })?;
+        let outdated = BTreeSet::new();
+        let mut store = Self {
             dir,
             index,
             is_index_saved,
-        })
+            outdated,
+        };
+        store.note_absence();
+        // Before the first file, which would otherwise look like one that has lost its index. Writes try again.
+        let _ = store.save_index();
+        Ok(store)
+    }
+
+    /// This node may have missed samples.
+    pub(super) fn note_absence(&mut self) {
+        for (name, coverage) in &mut self.index.files {
+            coverage.may_have_gaps = true;
+            self.outdated.extend(name.parse::<SeriesId>());
+        }
+    }
+
+    /// The series to merge into their other keeper, which then merges back.
+    pub(super) fn take_outdated(&mut self) -> BTreeSet<SeriesId> {
+        std::mem::take(&mut self.outdated)
     }
 
     /// Includes the series whose files are missing.
     pub(super) fn list(&self) -> io::Result<Vec<SeriesId>> {
-        let unknown = file_names(&self.dir)?.filter(|name| !self.index.contains_key(name));
-        let names = unknown.chain(self.index.keys().cloned());
-        Ok(names.filter_map(|name| name.parse().ok()).collect())
+        let known = self.index.files.keys().chain(self.index.unwritten.keys());
+        let names = BTreeSet::from_iter(file_names(&self.dir)?.chain(known.cloned()));
+        Ok(names.iter().filter_map(|name| name.parse().ok()).collect())
     }
 
     /// One file that cannot be written does not keep the others from it. Fails if none can, or if space is lacking, so that the
@@ -87,7 +95,9 @@ impl Store {
             let length_ms = one.length_ms.min(MAX_LENGTH_MS);
             let began_ms = now_ms.saturating_sub(u64::from(one.age_ms + length_ms));
             let add = |file: &SeriesFile| file.add(began_ms, length_ms, one.values);
-            (self.write(one.series, began_ms / 1000, now_ms / 1000, add)).err()
+            let written = self.write(one.series, began_ms / 1000, now_ms / 1000, add);
+            self.note_sample(one.series, began_ms / 1000, written.is_ok());
+            written.err()
         }));
         let have_all_failed = errors.len() == measurements.len();
         let is_full = |error: &io::Error| {
@@ -99,6 +109,23 @@ impl Store {
         let mut errors = errors.into_iter();
         let error = errors.find(|error| have_all_failed || is_full(error));
         error.map_or(Ok(()), Err).and(self.save_index())
+    }
+
+    fn note_sample(&mut self, series: SeriesId, at: u64, is_written: bool) {
+        let name = series.to_string();
+        if !is_written {
+            let [first, last] = self.index.unwritten.entry(name).or_insert([at; 2]);
+            self.is_index_saved &= (*first..=*last).contains(&at) && first != last;
+            (*first, *last) = (at.min(*first), at.max(*last));
+        } else if let Some([first, last]) = self.index.unwritten.remove(&name) {
+            self.is_index_saved = false;
+            // The sender no longer has the earlier ones.
+            if at > first + MAX_GAP {
+                let coverage = self.index.files.entry(name).or_default();
+                *coverage = coverage.without(first, at.min(last + MAX_GAP));
+                self.outdated.insert(series);
+            }
+        }
     }
 
     pub(super) fn mark(&mut self, marks: &[(SeriesId, u64, u8)], now: u64) -> io::Result<()> {
@@ -117,20 +144,27 @@ impl Store {
         let mut found = Found::default();
         for name in series.iter().map(ToString::to_string) {
             let path = self.dir.join(&name);
-            if !self.index.contains_key(&name) && (!path.exists() || self.add(&name, now).is_err())
+            if self.index.files.contains_key(&name) || path.exists() && self.add(&name, now).is_ok()
             {
-                continue;
+                let read = SeriesFile::open(&path, false).and_then(|file| file.read(query));
+                let (points, is_damaged) = read.unwrap_or((Vec::new(), true));
+                if is_damaged {
+                    // The loss is reported even if the disk does not allow a repair.
+                    let _ = self.repair(&name, now);
+                }
+                if !points.is_empty() {
+                    found.points.insert(name.clone(), points);
+                }
             }
-            let read = SeriesFile::open(&path, false).and_then(|file| file.read(query));
-            let (points, is_damaged) = read.unwrap_or((Vec::new(), true));
-            if is_damaged {
-                // The loss is reported even if the disk does not allow a repair.
-                let _ = self.repair(&name, now);
-            }
-            found.coverage.insert(name.clone(), self.index[&name]);
-            if !points.is_empty() {
-                found.points.insert(name, points);
-            }
+            let stored = self.index.files.get(&name).copied();
+            let coverage = self.index.unwritten.get(&name).map(|&[first, last]| {
+                stored
+                    .unwrap_or(Coverage::since(first))
+                    .without(first, last + MAX_GAP)
+            });
+            found
+                .coverage
+                .extend(coverage.or(stored).map(|coverage| (name, coverage)));
         }
         Ok(found)
     }
@@ -138,7 +172,7 @@ impl Store {
     /// The file's content and its coverage, for [`Self::merge`] on another node.
     pub(super) fn export(&mut self, series: SeriesId, now: u64) -> io::Result<Vec<u8>> {
         let mut content = self.write(series, now, now, intact_content)?;
-        serde_json::to_writer(&mut content, &self.index[&series.to_string()])?;
+        serde_json::to_writer(&mut content, &self.index.files[&series.to_string()])?;
         Ok(content)
     }
 
@@ -152,16 +186,20 @@ impl Store {
             intact_content(file)?;
             file.merge(content, now)
         })?;
-        let own = self.index.entry(series.to_string()).or_default();
-        self.is_index_saved &= own.union(coverage) == *own;
-        *own = own.union(coverage);
+        let own = self.index.files.entry(series.to_string()).or_default();
+        let merged = own.merge(coverage);
+        self.is_index_saved &= merged == std::mem::replace(own, merged);
+        if merged != coverage {
+            self.outdated.insert(series);
+        }
         self.save_index()
     }
 
     pub(super) fn remove(&mut self, series: &[SeriesId]) -> io::Result<()> {
         let names = Vec::from_iter(series.iter().map(ToString::to_string));
         for name in &names {
-            self.is_index_saved &= self.index.remove(name).is_none();
+            self.is_index_saved &= self.index.files.remove(name).is_none();
+            self.index.unwritten.remove(name);
         }
         // First, or a crash would leave what looks like a loss. On a full disk, the files must make room for it.
         let saved = self.save_index();
@@ -183,7 +221,7 @@ impl Store {
         work: impl Fn(&SeriesFile) -> io::Result<T>,
     ) -> io::Result<T> {
         let name = series.to_string();
-        if !self.index.contains_key(&name) {
+        if !self.index.files.contains_key(&name) {
             self.add(&name, first)?;
         }
         let file = self.open(&name)?;
@@ -206,26 +244,23 @@ impl Store {
         }
         created?;
         let first = if is_new { first } else { 0 };
-        let intact_since = first;
-        self.index.insert(
-            name.into(),
-            Coverage {
-                first,
-                intact_since,
-            },
-        );
+        self.index.files.insert(name.into(), Coverage::since(first));
         self.is_index_saved = false;
         Ok(())
     }
 
     /// Records the loss before it removes the evidence.
     fn repair(&mut self, name: &str, now: u64) -> io::Result<()> {
-        let coverage = self.index.entry(name.into()).or_default();
+        let coverage = self.index.files.entry(name.into()).or_default();
         // A file that cannot be repaired comes here with each sample.
-        if coverage.intact_since == coverage.first || now.abs_diff(coverage.intact_since) > 3600 {
+        if coverage
+            .lost_until()
+            .is_none_or(|at| now.abs_diff(at) > 3600)
+        {
             tracing::warn!(file = %self.dir.join(name).display(), "a history file is damaged or missing; check the disk");
         }
-        coverage.intact_since = now.max(coverage.first + 1);
+        *coverage = coverage.without(now, now);
+        self.outdated.extend(name.parse::<SeriesId>());
         self.is_index_saved = false;
         self.save_index()?;
         self.open(name)?.repair()
@@ -276,7 +311,7 @@ mod tests {
     const SERIES: SeriesId = SeriesId::Guest(GuestId::from_bytes([1; 16]));
 
     fn load(dir: &tempfile::TempDir) -> Store {
-        Store::load(dir.path().join("history")).unwrap()
+        Store::load(dir.path().join("history"), NOW).unwrap()
     }
 
     fn sample(series: SeriesId) -> Measurement {
@@ -305,7 +340,7 @@ mod tests {
         fn open(path: &Path) -> io::Result<File> {
             File::options().write(true).open(path)
         }
-        let losses: [fn(&Path) -> io::Result<()>; 7] = [
+        let losses: [fn(&Path) -> io::Result<()>; 9] = [
             |path| fs::write(path, vec![0; FILE_BYTES]),
             |path| fs::write(path, vec![0x55; FILE_BYTES]),
             |path| open(path)?.write_all_at(&[0; 4096], 24_576),
@@ -313,6 +348,8 @@ mod tests {
             |path| fs::remove_file(path),
             |path| fs::remove_dir_all(path.parent().unwrap()),
             |path| fs::remove_file(path).and_then(|()| fs::create_dir(path)),
+            |path| fs::remove_file(path.parent().unwrap().with_file_name(INDEX)),
+            |path| fs::write(path.parent().unwrap().with_file_name(INDEX), "junk"),
         ];
         for (number, lose) in losses.into_iter().enumerate() {
             for is_running in [false, true] {
@@ -354,6 +391,64 @@ mod tests {
         assert!(!has_loss(&mut intact, NOW) && !has_loss(&mut damaged, NOW));
         damaged.remove(&[SERIES]).unwrap();
         assert_eq!(load(&dirs[0]).list().unwrap(), []);
+    }
+
+    #[test]
+    fn a_keeper_that_was_away_makes_up_for_a_loss_only_after_it_has_caught_up() {
+        let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let mut stores = dirs.each_ref().map(load);
+        let exchange = |stores: &mut [Store; 2]| {
+            for from in [0, 1, 0, 1] {
+                for series in stores[from].take_outdated() {
+                    let export = stores[from].export(series, NOW).unwrap();
+                    stores[1 - from].merge(series, &export, NOW).unwrap();
+                }
+            }
+            assert!(stores.iter().all(|store| store.outdated.is_empty()));
+        };
+        stores[0]
+            .record(&[sample(SERIES)], (NOW - 600) * 1000)
+            .unwrap();
+        for age in [600, 300] {
+            stores[1]
+                .record(&[sample(SERIES)], (NOW - age) * 1000)
+                .unwrap();
+        }
+        for has_caught_up in [true, false] {
+            stores[0] = load(&dirs[0]);
+            if has_caught_up {
+                exchange(&mut stores);
+            }
+            fs::remove_dir_all(&stores[1].dir).unwrap();
+            let both = coverage(&mut stores[0], NOW).union(coverage(&mut stores[1], NOW));
+            assert_eq!(both.has_loss(&last_hour(NOW)), !has_caught_up);
+            exchange(&mut stores);
+            assert_eq!(has_loss(&mut stores[1], NOW), !has_caught_up);
+            assert_eq!(
+                stores[1].read(&last_hour(NOW), NOW).unwrap().points[&SERIES.to_string()].len(),
+                2
+            );
+        }
+    }
+
+    #[test]
+    fn samples_that_found_no_space_are_reported_until_they_are_sent_again() {
+        for is_sent_again in [true, false] {
+            let dir = tempfile::tempdir().unwrap();
+            let mut store = load(&dir);
+            fs::create_dir(&store.dir).unwrap();
+            let path = store.dir.join(SERIES.to_string());
+            std::os::unix::fs::symlink("/dev/full", &path).unwrap();
+            store
+                .record(&[sample(SERIES)], (NOW - 600) * 1000)
+                .unwrap_err();
+            fs::remove_file(path).unwrap();
+            let mut store = load(&dir);
+            assert!(has_loss(&mut store, NOW));
+            let age = if is_sent_again { 600 } else { 60 };
+            store.record(&[sample(SERIES)], (NOW - age) * 1000).unwrap();
+            assert_eq!(has_loss(&mut store, NOW), !is_sent_again);
+        }
     }
 
     #[test]

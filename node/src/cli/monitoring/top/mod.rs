@@ -95,7 +95,7 @@ impl Top {
         if summary.incomplete {
             session
                 .output
-                .warn("samples may be missing, because their files were damaged or deleted, or nodes that store them did not respond");
+                .warn("samples may be missing, because their files were damaged, deleted or out of space, or nodes that store them did not respond");
         }
         match session.output.is_for_people() {
             true => print(&past::tables(&summary)),
