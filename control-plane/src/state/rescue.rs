@@ -113,7 +113,7 @@ pub fn check_not_in_rescue(guest: &Guest) -> Result<(), Refusal> {
         Some(_) => Err(Refusal::guest_state(
             guest,
             "is in a rescue boot",
-            "end that first with `godwit vm rescue --end`",
+            "end that first with `godwit vm rescue VM --end`",
         )),
     }
 }

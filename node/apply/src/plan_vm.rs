@@ -29,7 +29,7 @@ pub(crate) fn plan<'a>(
     let existing = current.vms.existing(object)?;
     // Its document shows the rescue system's settings, so a comparison would be wrong.
     if existing.is_some_and(|vm| vm.rescue) {
-        let fix = "end that first with `godwit vm rescue --end`";
+        let fix = "end that first with `godwit vm rescue VM --end`";
         return Err(object.error("name", "the VM is in a rescue boot", fix));
     }
     let request = match existing {

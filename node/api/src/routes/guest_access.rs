@@ -376,6 +376,11 @@ async fn begin_rescue(
     api.change_object::<Guest>(&asked, |state| {
         let guest = find::guest(state, &name)?;
         placing::check_firmware_memory(guest.template.memory_bytes)?;
+        if request.firmware == Some(RescueFirmware::Bios) && guest.template.hardware.pc.secure_boot {
+            let text = "the VM has Secure Boot, so it cannot boot a rescue system with a BIOS";
+            return Err(CodedError::new(RequestInvalid, text)
+                .with_fix("use an image with a UEFI boot loader, or first run `godwit vm set VM --secure-boot off`"));
+        }
         let own = match guest.template.firmware {
             Some(Firmware::Bios) => RescueFirmware::Bios,
             _ => RescueFirmware::Uefi,
