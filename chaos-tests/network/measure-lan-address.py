@@ -1,9 +1,10 @@
 #!/usr/bin/env python3
 """What a TCP client on the LAN sees of a VM with a LAN address, beside one on a bridge.
 
-Usage: measure-lan-address.py GODWIT [ROUNDS]
+Usage: measure-lan-address.py GODWIT [ROUNDS [kvm]]
 
 It needs root on Debian, from which it takes a kernel and BusyBox. Three nodes run in network namespaces, and emulate their VMs.
+An emulated VM is slow just after a migration. With `kvm`, the VMs are test guests instead, which have only UDP.
 """
 
 import json
@@ -19,6 +20,7 @@ from collections.abc import Callable
 
 NODES = {"c": "10.77.0.3", "a": "10.77.0.1", "b": "10.77.0.2"}
 VMS = {"address": "10.77.0.50", "bridge": "10.77.0.51"}
+USES_KVM = sys.argv[3:] == ["kvm"]
 INITRD = r"""
 apt-get download -qq busybox-static $(apt-cache depends linux-image-cloud-amd64 | awk '/Depends: linux-image/ {print $2}')
 for package in *.deb; do dpkg-deb -x $package files; done
@@ -83,6 +85,31 @@ class Client:
         return 1e3 * max(second - first for first, second in zip(times, times[1:]) if second > since)
 
 
+class UdpClient(Client):
+    """Repeats a request after 200 ms, as TCP does."""
+
+    def connect(self, address: str) -> bool:
+        self.socket = socket.socket(type=socket.SOCK_DGRAM)
+        self.socket.connect((address, 7))
+        self.socket.settimeout(0.2)
+        return self.exchange(b"first")
+
+    def exchange(self, request: bytes) -> bool:
+        try:
+            self.socket.send(request)
+            while self.socket.recv(64) != request:
+                pass
+        except OSError:
+            return False
+        return True
+
+    def run(self) -> None:
+        while True:
+            if self.exchange(b"%d" % len(self.replies)):
+                self.replies.append(time.monotonic())
+            time.sleep(0.002)
+
+
 class Cluster:
     def __init__(self, program: str) -> None:
         self.program = program
@@ -105,7 +132,8 @@ class Cluster:
 
     def boot(self, node: str) -> None:
         sh(f"ip link set to-{node} up")
-        sh(f"{self.on(node)} node --data-dir $PWD/{node} --socket $PWD/{node}.sock --accel software >>{node}.log 2>&1 &")
+        accel = "kvm" if USES_KVM else "software"
+        sh(f"{self.on(node)} node --data-dir $PWD/{node} --socket $PWD/{node}.sock --accel {accel} >>{node}.log 2>&1 &")
         until(f"{node} is ready", lambda: self.get(f"nodes/{node}").get("state") == "ready")
 
     def cut_power(self, node: str) -> None:
@@ -131,8 +159,10 @@ def measure(program: str, rounds: int) -> None:
     nics = {"address": (f"default,ip=10.86.0.9 --address {VMS['address']}", "10.86.0.9/16"), "bridge": ("lan", f"{VMS['bridge']}/24")}
     for vm, (nic, address) in nics.items():
         boot = f"--kernel $PWD/kernel --initrd $PWD/initrd --cmdline 'quiet mitigations=off cryptomgr.notests address={address}'"
+        if USES_KVM:
+            boot = f"--cmdline 'net=ip:{address} heartbeat=5000'"
         cluster.run(f"vm create {vm} --memory 128M --node a --net {nic} {boot}")
-    clients = {vm: Client(address) for vm, address in VMS.items()}
+    clients = {vm: (UdpClient if USES_KVM else Client)(address) for vm, address in VMS.items()}
 
     quiet, moved, cut = ({vm: [] for vm in VMS} for _ in range(3))
     for index in range(rounds // 2 * 2):
@@ -168,5 +198,6 @@ if __name__ == "__main__":
         inner = [sys.executable, os.path.abspath(__file__), os.path.abspath(sys.argv[1]), *sys.argv[2:]]
         with tempfile.TemporaryDirectory() as directory:
             os.chdir(directory)
-            sh(INITRD)
+            if not USES_KVM:
+                sh(INITRD)
             sys.exit(subprocess.call(["unshare", "--net", "--pid", "--mount-proc", "--kill-child", *inner]))

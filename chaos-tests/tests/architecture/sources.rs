@@ -10,12 +10,13 @@ use crate::{Violations, assert_none, tree};
 
 /// Where `unsafe` may be: system calls, guest memory, the kernel's names, and a guest that is on
 /// its own on a machine.
-const UNSAFE: [&str; 21] = [
+const UNSAFE: [&str; 22] = [
     "chaos-tests/src/bin/misbehaving.rs",
     "node/lab/src/kernel.rs",
     "node/rbd/src/helper/ffi.rs",
     "node/src/host_names.rs",
     "node/system/src/ebpf.rs",
+    "node/system/src/host_name.rs",
     "node/system/src/extents.rs",
     "node/system/src/kernel_clock.rs",
     "node/system/src/loop_device.rs",

@@ -243,7 +243,12 @@ pub fn requirement(state: &State, command: &Command) -> Option<Requirement> {
     let needed = match command.newest_field() {
         Some(field) if field.level > level => Requirement {
             level: field.level,
-            feature: format!("setting the field `{}`", field.name).into(),
+            feature: match field.name.to_string() {
+                name if name == "new.details" => {
+                    "a description, a LAN address or the setting `ports`".into()
+                }
+                name => format!("setting the field `{name}`").into(),
+            },
         },
         _ => Requirement {
             level,

@@ -196,7 +196,7 @@ const fn wording(kind: Kind) -> (Severity, &'static str, &'static str, &'static 
             Critical,
             "Network % is down",
             "% networks are down",
-            "Check the bridge, its cable and the switch port. The node gets no VMs that need the network.",
+            "Check the bridge, its cable and the switch port; a NAT network needs a subnet that the host does not use. The node gets no VMs that need the network.",
         ),
         Kind::VmUnreachable => (
             Critical,

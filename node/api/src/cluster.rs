@@ -72,6 +72,16 @@ pub trait Cluster: Images + super::Backups + super::Notifications {
         Box::pin(std::future::ready(None))
     }
 
+    /// What keeps some clients from reaching a LAN address through this node.
+    fn address_warning(&self, _address: std::net::Ipv4Addr) -> BoxFuture<'_, Option<String>> {
+        Box::pin(std::future::ready(None))
+    }
+
+    /// What this node's host already uses of a subnet.
+    fn subnet_overlap(&self, _range: godwit_network::Range) -> BoxFuture<'_, Option<String>> {
+        Box::pin(std::future::ready(None))
+    }
+
     /// [`ClusterStatus::quorum`] alone, which every request of an identity needs.
     fn has_quorum(&self) -> bool {
         self.status().quorum

@@ -270,15 +270,22 @@ pub(super) async fn address_is_free(
             range.contains(*address) || range.is_empty() && !state.access.is_member()
         })
     };
-    if let Some(address) = address.filter(may_assign)
-        && let Some(mac) = api.cluster.address_user(address).await
-    {
+    let Some(address) = address.filter(may_assign) else {
+        return Ok(());
+    };
+    if let Some(mac) = api.cluster.address_user(address).await {
         let text = format!(
             "address {address} is in use by the machine {} on the LAN",
             crate::view::mac(mac)
         );
         return Err(CodedError::new(ErrorCode::RequestInvalid, text)
             .with_fix("choose another address, or take it from that machine"));
+    }
+    // It names the host's interfaces, which a member neither sees nor changes.
+    if !api.access.is_member()
+        && let Some(warning) = api.cluster.address_warning(address).await
+    {
+        api.access.warn(warning);
     }
     Ok(())
 }

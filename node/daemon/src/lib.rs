@@ -314,6 +314,7 @@ async fn serve(
         guests.clone(),
         agent.clone(),
         replica.clone(),
+        node.jobs.peers.clone(),
     ));
     tasks.spawn(agent.clone().act(node.log.clone(), node.volumes.clone()));
     tasks.spawn(node.reporter.clone().run());

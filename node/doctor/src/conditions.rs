@@ -28,7 +28,7 @@ pub(crate) fn check(own: &str, nodes: &[Node]) -> Vec<Finding> {
             ),
             ConditionKind::NoBridge | ConditionKind::NoCarrier => (
                 ErrorCode::Tap,
-                "check the bridge, its cable and the switch port",
+                "check the bridge, its cable and the switch port; a NAT network needs a subnet that the host does not use",
             ),
             ConditionKind::Mtu => (
                 ErrorCode::Tap,

@@ -1,6 +1,7 @@
 //! Keeps one VM from filling the host's connection table (NAT-09).
 //!
-//! The daemon counts, because nftables' `ct count` walks all of a VM's connections for each new one.
+//! The daemon counts, because nftables' `ct count` walks all of a VM's connections for each new one. The table limits their rate,
+//! so that a burst cannot outrun the count.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -12,12 +13,18 @@ use crate::{NatNetwork, NetworkError, conntrack, table};
 /// The most connections of a VM, if the host has more than that in all. It does not block.
 #[must_use]
 pub fn exceeded_limit() -> Option<u32> {
-    let read = |name: &str| {
-        let text = std::fs::read_to_string(format!("/proc/sys/net/netfilter/nf_conntrack_{name}"));
-        text.ok()?.trim().parse::<u32>().ok()
-    };
-    let limit = read("max")? / 4;
-    (limit > 0 && read("count")? > limit).then_some(limit)
+    let limit = setting("max")? / 4;
+    (limit > 0 && setting("count")? > limit).then_some(limit)
+}
+
+/// The size of the host's connection table. Until its module is loaded, the kernel's usual one.
+pub(crate) fn table_size() -> u32 {
+    setting("max").filter(|size| *size > 0).unwrap_or(262_144)
+}
+
+fn setting(name: &str) -> Option<u32> {
+    let text = std::fs::read_to_string(format!("/proc/sys/net/netfilter/nf_conntrack_{name}"));
+    text.ok()?.trim().parse().ok()
 }
 
 impl NatNetwork {

@@ -200,6 +200,13 @@ impl NatNetwork {
         Ok(())
     }
 
+    /// Why this host could not have a network with this subnet, if it uses those addresses otherwise.
+    #[must_use]
+    pub fn overlap(range: Range) -> Option<NetworkError> {
+        let host = Host::read().ok()?;
+        check_range(range, |block| host.uses(block, crate::BRIDGE, block.1)).err()
+    }
+
     /// A range that this host does not use otherwise: the default one if it is free, or if no other is.
     #[must_use]
     pub fn free_range() -> Range {
@@ -280,6 +287,10 @@ impl NatNetwork {
         // The table is there before anything is forwarded.
         self.write_table(&guarded)?;
         bridge::configure(&self.config, host, self.facts.has_ipv6)?;
+        let purpose = "let this host reach its VMs at the ports of other nodes, which needs the module nft_dup_ipv4";
+        if let Err(error) = NFT.run(purpose, &["-f", "-"], &table::own_replies(&self.config)) {
+            self.warnings.push(error.to_string());
+        }
         let bridge = &self.config.bridge;
         for (family, interfaces) in Family::BOTH.into_iter().zip(&guarded) {
             guard_record::write(host, bridge, family, interfaces);
@@ -306,14 +317,25 @@ impl NatNetwork {
         return_route::route(Family::V4, bridge, self.config.range)
     }
 
-    /// Writes the table with host isolation if the kernel has the modules for that.
+    /// Writes the table, with each further part for which the kernel has the modules.
     fn write_table(&mut self, guarded: &[BTreeSet<String>; 2]) -> Result<(), NetworkError> {
         let text = table::text(&self.config, self.facts.dns_port, guarded);
         let isolation = table::isolation(&self.config, self.facts.dns_port);
         let write = |operation, text: &str| NFT.run(operation, &["-f", "-"], text);
+        let rate = table::connection_rate(&self.config, crate::connections::table_size());
+        let all = format!("{text}{isolation}{rate}");
+        if write("write the network's firewall table", &all).is_ok() {
+            return Ok(());
+        }
         if let Err(error) = write("enable host isolation", &format!("{text}{isolation}")) {
             write("write the network's firewall table", &text)?;
             self.can_isolate = false;
+            self.warnings.push(error.to_string());
+        }
+        if let Err(error) = write(
+            "limit the rate of new connections, which needs the module nft_limit",
+            &rate,
+        ) {
             self.warnings.push(error.to_string());
         }
         Ok(())
@@ -334,12 +356,14 @@ fn close(config: &Config, rules: &Ruleset) -> Result<(), NetworkError> {
         guard_record::write(&host, bridge, family, &BTreeSet::new());
     }
     if rules.has_table(table) {
-        // It is missing if an older version created the network, or if the kernel has no bridge tables.
-        let _ = NFT.run(
-            "remove a firewall table",
-            &["delete", "table", "bridge", table],
-            "",
-        );
+        for family in ["bridge", "ip"] {
+            // It is missing if an older version created the network, or if the kernel lacks its modules.
+            let _ = NFT.run(
+                "remove a firewall table",
+                &["delete", "table", family, table],
+                "",
+            );
+        }
         let text = format!("delete table inet {table}");
         NFT.run("remove the network's firewall table", &["-f", "-"], &text)?;
     }

@@ -45,6 +45,10 @@ pub(crate) fn route(family: Family, bridge: &str, range: Range) -> Result<(), Ne
         format!("neighbour replace {home} lladdr {mac} dev {bridge} nud permanent"),
         format!("route replace default via {home} dev {bridge} onlink table {table}"),
     ];
+    if family == Family::V4 {
+        // For the copies of `table::own_replies`, which no rule selects.
+        commands.push(format!("route replace {home} dev {bridge}"));
+    }
     let current = table_of_rule(family, bridge)?;
     if current != Some(table.to_string()) {
         // The subnet may have changed while no daemon ran.

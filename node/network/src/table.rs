@@ -116,8 +116,16 @@ table inet {table} {{
         iifname "{bridge}" ip saddr . meta l4proto . th sport @everywhere4 ip daddr != {range} ct state new,invalid meta mark set {MARKED} notrack accept
         iifname "{bridge}" ip saddr @arrived4 ip daddr != {range} ct state new,invalid tcp flags & (syn | ack) != syn meta mark set {MARKED}
         iifname "{bridge}" ip6 saddr @arrived6 ip6 daddr != {range6} ct state new,invalid tcp flags & (syn | ack) != syn meta mark set {MARKED}
-        ip saddr @limited4 ct state new drop
-        ip6 saddr @limited6 ct state new drop
+        # A flow without replies stays new, but only its first packet adds an entry.
+        ct status & confirmed == 0 jump admitted_from
+    }}
+    chain admitted_from {{
+        ip saddr @limited4 drop
+        ip6 saddr @limited6 drop
+    }}
+    chain admitted_to {{
+        ip daddr @limited4 drop
+        ip6 daddr @limited6 drop
     }}
     chain arriving {{
         type nat hook prerouting priority dstnat; policy accept;
@@ -153,8 +161,7 @@ table inet {table} {{
         tcp flags syn iifname "{bridge}" oifname != "{bridge}" tcp option maxseg size set rt mtu
         tcp flags syn oifname "{bridge}" iifname != "{bridge}" tcp option maxseg size set rt mtu
         {private}
-        ct state new ip daddr @limited4 drop
-        ct state new ip6 daddr @limited6 drop
+        ct status & confirmed == 0 jump admitted_to
         iifname "{bridge}" accept
         ct state established,related accept
         ct status dnat accept
@@ -268,6 +275,49 @@ table inet {table} {{
     }}
 }}
 "#
+    )
+}
+
+/// The table for replies to this host itself, in connections that began on another node. Routing would deliver them here, without
+/// that node's translation. The bridge must exist.
+pub(crate) fn own_replies(config: &Config) -> String {
+    let (Config { bridge, table, .. }, home) = (config, crate::mesh::HOME);
+    format!(
+        r#"add table ip {table}
+flush table ip {table}
+table ip {table} {{
+    chain returned {{
+        type filter hook prerouting priority mangle + 1; policy accept;
+        meta mark {MARKED} iifname "{bridge}" fib daddr type local dup to {home} device "{bridge}" drop
+    }}
+}}
+"#
+    )
+}
+
+/// The rules, to follow [`text`], that slow a VM's new connections down enough for the daemon to count them in time.
+pub(crate) fn connection_rate(config: &Config, table_size: u32) -> String {
+    let (rate, burst) = ((table_size / 16).max(100), (table_size / 8).max(100));
+    let over = format!("limit rate over {rate}/second burst {burst} packets");
+    let (range, range6) = (each(config, |range| range), each(config, block6));
+    let chains = [("admitted_from", "saddr"), ("admitted_to", "daddr")].map(|(chain, end)| {
+        format!(
+            "chain {chain} {{
+        ip {end} {range} update @opening4 {{ ip {end} {over} }} drop
+        ip6 {end} {range6} update @opening6 {{ ip6 {end} & ffff:ffff:ffff:ffff:: {over} }} drop
+    }}
+"
+        )
+    });
+    format!(
+        "table inet {} {{
+    set opening4 {{ type ipv4_addr; size 65536; flags dynamic, timeout; timeout 10s; }}
+    set opening6 {{ type ipv6_addr; size 65536; flags dynamic, timeout; timeout 10s; }}
+    {}
+}}
+",
+        config.table,
+        chains.concat()
     )
 }
 

@@ -14,6 +14,10 @@ const BPF_MAP_TYPE_HASH: u32 = 1;
 const BPF_MAP_TYPE_LRU_HASH: u32 = 9;
 const BPF_F_NO_PREALLOC: u32 = 1;
 const BPF_PROG_LOAD: libc::c_long = 5;
+const BPF_PROG_GET_FD_BY_ID: libc::c_long = 13;
+const BPF_MAP_GET_FD_BY_ID: libc::c_long = 14;
+const BPF_OBJ_GET_INFO_BY_FD: libc::c_long = 15;
+const BPF_MAP_LOOKUP_BATCH: libc::c_long = 24;
 const BPF_PROG_TYPE_SCHED_CLS: u32 = 3;
 
 /// The start of `union bpf_attr` for `BPF_PROG_LOAD`. The kernel takes the rest as zero.
@@ -50,6 +54,40 @@ pub fn load_classifier(program: &[[u8; 8]]) -> io::Result<OwnedFd> {
     }
     // SAFETY: the call has returned a new descriptor, which nothing else owns.
     Ok(unsafe { OwnedFd::from_raw_fd(result as RawFd) })
+}
+
+fn open_by_id(command: libc::c_long, id: u32) -> io::Result<OwnedFd> {
+    // SAFETY: with these commands the kernel only reads `id`.
+    let result = unsafe { libc::syscall(libc::SYS_bpf, command, &raw const id, size_of::<u32>()) };
+    if result < 0 {
+        return Err(io::Error::last_os_error());
+    }
+    // SAFETY: the call has returned a new descriptor, which nothing else owns.
+    Ok(unsafe { OwnedFd::from_raw_fd(result as RawFd) })
+}
+
+/// Fills the start of a `struct bpf_prog_info` or `struct bpf_map_info`.
+///
+/// # Safety
+/// Each pointer in `info` must be valid for as many writes as its count in `info` says.
+unsafe fn describe(object: &OwnedFd, info: &mut [u32]) -> io::Result<()> {
+    let mut request = [
+        object.as_raw_fd() as u64 | (size_of_val(info) as u64) << 32,
+        info.as_mut_ptr().expose_provenance() as u64,
+    ];
+    // SAFETY: the kernel writes only `request`, `info`, and what the caller vouches for.
+    let result = unsafe {
+        libc::syscall(
+            libc::SYS_bpf,
+            BPF_OBJ_GET_INFO_BY_FD,
+            &raw mut request,
+            size_of_val(&request),
+        )
+    };
+    if result < 0 {
+        return Err(io::Error::last_os_error());
+    }
+    Ok(())
 }
 
 /// A hash map with keys of `K` bytes and values of `V` bytes. It lives as long as this handle or a program that uses it.
@@ -89,6 +127,64 @@ impl<const K: usize, const V: usize> Map<K, V> {
         }
         // SAFETY: the call has returned a new descriptor, which nothing else owns.
         Ok(Self(unsafe { OwnedFd::from_raw_fd(result as RawFd) }))
+    }
+
+    /// Opens the first map of the loaded program with this ID.
+    ///
+    /// # Errors
+    /// The program is gone or has no such map, or this process lacks `CAP_SYS_ADMIN`.
+    pub fn of_program(id: u32) -> io::Result<Self> {
+        let mut map_id = 0_u32;
+        let address = (&raw mut map_id).expose_provenance() as u64;
+        // Up to `nr_map_ids` and `map_ids`, on a little-endian host.
+        let mut program = [0; 16];
+        program[13..].copy_from_slice(&[1, address as u32, (address >> 32) as u32]);
+        // SAFETY: the only pointer has room for one ID.
+        unsafe { describe(&open_by_id(BPF_PROG_GET_FD_BY_ID, id)?, &mut program)? };
+        let (map, mut info) = (open_by_id(BPF_MAP_GET_FD_BY_ID, map_id)?, [0; 4]);
+        // SAFETY: it has no pointers.
+        unsafe { describe(&map, &mut info)? };
+        // The other methods rely on the sizes, which other kinds of map multiply by the number of CPUs.
+        match info {
+            [BPF_MAP_TYPE_HASH | BPF_MAP_TYPE_LRU_HASH, _, key, value]
+                if (key, value) == (K as u32, V as u32) =>
+            {
+                Ok(Self(map))
+            }
+            _ => Err(io::ErrorKind::InvalidData.into()),
+        }
+    }
+
+    /// Up to `limit` entries.
+    ///
+    /// # Errors
+    /// The kernel is older than 5.6.
+    pub fn entries(&self, limit: u32) -> io::Result<Vec<([u8; K], [u8; V])>> {
+        let (mut keys, mut values) = (vec![[0; K]; limit as usize], vec![[0; V]; limit as usize]);
+        let mut position = 0_u64;
+        let mut batch = [
+            0,
+            (&raw mut position).expose_provenance() as u64,
+            keys.as_mut_ptr().expose_provenance() as u64,
+            values.as_mut_ptr().expose_provenance() as u64,
+            u64::from(limit) | (self.descriptor() as u64) << 32,
+        ];
+        // SAFETY: the kernel writes `batch`, 4 bytes of `position`, and at most `limit` keys and values of the map's sizes.
+        let result = unsafe {
+            libc::syscall(
+                libc::SYS_bpf,
+                BPF_MAP_LOOKUP_BATCH,
+                &raw mut batch,
+                size_of_val(&batch),
+            )
+        };
+        let error = io::Error::last_os_error();
+        // That is how it reports the end of the map.
+        if result < 0 && error.kind() != io::ErrorKind::NotFound {
+            return Err(error);
+        }
+        let count = batch[4] as u32 as usize;
+        Ok(keys.into_iter().zip(values).take(count).collect())
     }
 
     /// The descriptor by which a program refers to the map.

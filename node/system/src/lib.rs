@@ -8,6 +8,7 @@ pub mod emergency_space;
 pub mod encoding;
 pub mod extents;
 pub mod firmware;
+pub mod host_name;
 pub mod interrupt;
 pub mod kernel_clock;
 pub mod log;

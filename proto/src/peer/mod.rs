@@ -12,8 +12,8 @@ mod standby;
 
 pub use history::{HistoryPoint, HistoryQuery, HistoryRequest, Measurement, SeriesId};
 pub use request::{
-    CloneRequest, CloneStep, DataRequest, JoinRequest, LeaderRequest, NewVolume, PeerRequest,
-    Relayed, RelayedNotification, VolumeSource,
+    CloneRequest, CloneStep, DataRequest, FlowQuery, JoinRequest, LeaderRequest, NewVolume,
+    PeerRequest, Relayed, RelayedNotification, VolumeSource,
 };
 pub use response::{Joined, Peer, PeerResponse};
 pub use standby::{StandbyFinding, StandbyQuery};

@@ -232,6 +232,21 @@ pub enum DataRequest {
     PoolUsage(crate::id::PoolId),
     /// Read the [`DataUsage`](crate::api::DataUsage) of the receiver's copies of these volumes. Requires feature level 5.
     DataUsage(Vec<VolumeId>),
+    /// Read the UDP flows of a NIC of the receiver (FWL-15). Requires feature level 5.
+    Flows(Box<FlowQuery>),
+}
+
+/// Selects the UDP flows of a NIC.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FlowQuery {
+    /// The VM.
+    pub guest: GuestId,
+    /// The epoch of its process.
+    pub epoch: Epoch,
+    /// The NIC.
+    pub mac: [u8; 6],
+    /// Only the flows that had a packet within this time.
+    pub active_within_ms: u32,
 }
 
 /// A message that another node delivers.

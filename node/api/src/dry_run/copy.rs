@@ -130,6 +130,14 @@ impl Cluster for ClusterCopy {
         })
     }
 
+    fn address_warning(&self, address: std::net::Ipv4Addr) -> BoxFuture<'_, Option<String>> {
+        self.real.address_warning(address)
+    }
+
+    fn subnet_overlap(&self, range: godwit_network::Range) -> BoxFuture<'_, Option<String>> {
+        self.real.subnet_overlap(range)
+    }
+
     fn allows(&self, path: String) -> BoxFuture<'_, Result<bool, CodedError>> {
         self.real.allows(path)
     }

@@ -51,6 +51,12 @@ pub(super) async fn create(
             "only a NAT network has a subnet or an MTU, or can be private",
         ));
     }
+    // No error, because the other hosts may differ.
+    if let Some(range) = range
+        && let Some(overlap) = api.cluster.subnet_overlap(range).await
+    {
+        api.access.warn(format!("{overlap}; VMs of the network cannot run on such a host, so create it again with another subnet"));
+    }
     let asked = requester.request(&request);
     make_way(&api, &asked, |state| {
         let given = state.resolve::<Network>(GIVEN).ok()?;

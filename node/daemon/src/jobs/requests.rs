@@ -50,6 +50,10 @@ impl Jobs {
             DataRequest::Notify(request) => json!(self.notifier.send_for_peer(&request).await),
             DataRequest::PoolUsage(pool) => json!(self.own_pool_usage(pool).await?),
             DataRequest::DataUsage(volumes) => json!(self.own_data_usage(&volumes).await?),
+            DataRequest::Flows(query) => {
+                let guests = self.guests.clone();
+                json!(run_blocking(move || guests.export_flows(&query)).await??)
+            }
             DataRequest::Region(volume, region) => {
                 return self
                     .send_region(from, volume, region)

@@ -11,7 +11,7 @@ use godwit_proto::cluster::{
     Guest, Labels, MachineNet, NatScope, Network, SecurityGroup, Traffic, TrafficSource,
     project_name,
 };
-use godwit_proto::id::{Epoch, GuestId, SecurityGroupId};
+use godwit_proto::id::{Epoch, GuestId, NodeId, SecurityGroupId};
 
 use super::nat::addresses;
 
@@ -36,8 +36,8 @@ pub(crate) struct Policies {
     groups: HashMap<SecurityGroupId, SecurityGroup>,
     /// The VMs that the state knows, with their groups.
     known: HashMap<GuestId, Vec<SecurityGroupId>>,
-    /// The epoch of each one's owner.
-    epochs: HashMap<GuestId, Epoch>,
+    /// The node and the epoch of each one's owner.
+    owners: HashMap<GuestId, (NodeId, Epoch)>,
     /// The rules of each combination of groups, on a NAT subnet or on a bridge.
     rules: HashMap<(Vec<SecurityGroupId>, Option<Range>), Directions>,
     subnets: BTreeMap<Range, Subnet>,
@@ -105,13 +105,8 @@ impl Policies {
                     .or_insert_with(|| group.clone());
             }
             found.projects.entry(project_of(guest).into()).or_default();
-            found.epochs.extend(
-                guest
-                    .ownership
-                    .runners()
-                    .next()
-                    .map(|(_, epoch)| (guest.id, epoch)),
-            );
+            let owner = guest.ownership.runners().next();
+            found.owners.extend(owner.map(|owner| (guest.id, owner)));
         }
         for guest in state.guests() {
             let mut project = found.projects.get_mut(project_of(guest));
@@ -138,9 +133,12 @@ impl Policies {
         found
     }
 
-    /// Whether the process of this epoch waits for a VM that has groups, as the target of a migration or as its standby.
-    pub(crate) fn awaits(&self, guest: GuestId, epoch: Epoch) -> bool {
-        self.epochs.get(&guest).is_some_and(|owned| *owned < epoch)
+    /// The owner of a VM, if its process with this epoch still waits for it.
+    pub(crate) fn source(&self, guest: GuestId, epoch: Epoch) -> Option<(NodeId, Epoch)> {
+        self.owners
+            .get(&guest)
+            .copied()
+            .filter(|owner| owner.1 < epoch)
     }
 
     /// The policy for a NIC of the VM with this ID and name. An unknown VM has no peers, and no rules if there are groups.

@@ -118,6 +118,21 @@ impl Cluster for ApiBackend {
         Box::pin(async { probe.await.ok()? })
     }
 
+    fn address_warning(&self, address: std::net::Ipv4Addr) -> BoxFuture<'_, Option<String>> {
+        let found = run_blocking(move || {
+            let reason = godwit_network::lan::unavailable(&[address].into()).remove(&address);
+            let unavailable =
+                reason.map(|reason| format!("this node cannot serve {address}: {reason}"));
+            unavailable.or_else(|| godwit_network::lan::routing_warning(address))
+        });
+        Box::pin(async { found.await.ok()? })
+    }
+
+    fn subnet_overlap(&self, range: godwit_network::Range) -> BoxFuture<'_, Option<String>> {
+        let found = run_blocking(move || godwit_network::NatNetwork::overlap(range));
+        Box::pin(async { Some(found.await.ok()??.to_string()) })
+    }
+
     fn has_quorum(&self) -> bool {
         let role = self.0.replica.role().borrow().clone();
         // A leader that is cut off still renews its own lease for a while.

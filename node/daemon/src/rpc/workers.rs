@@ -139,6 +139,13 @@ impl Worker<'_> {
                     .state
                     .volume(*volume)
                     .is_some_and(|volume| volume.current_nodes().any(|node| node == self.id)),
+                DataRequest::Flows(query) => {
+                    self.hosts(query.guest)
+                        || self
+                            .state
+                            .standbys_on(self.id)
+                            .any(|vm| vm.id == query.guest)
+                }
                 DataRequest::GuestAgent(_)
                 | DataRequest::PoolUsage(_)
                 | DataRequest::DataUsage(_)

@@ -21,6 +21,17 @@ pub(super) async fn reconcile(
     question: &Question<'_>,
     forwarded: impl Future<Output = Option<Vec<u8>>>,
 ) -> Option<Vec<u8>> {
+    if let Some(address) = question.reversed_address() {
+        let answer = forwarded.await;
+        if has_records(answer.as_deref()) {
+            return answer;
+        }
+        let name = timeout(SEARCH_TIMEOUT, name_of(address))
+            .await
+            .ok()
+            .flatten();
+        return name.map(|name| question.answer_name(&name)).or(answer);
+    }
     let Some((name, is_ipv6)) = question.host_name() else {
         return forwarded.await;
     };
@@ -36,8 +47,7 @@ async fn choose(
     let (mut forwarded, mut system) = (pin!(forwarded), pin!(system));
     let (answer, known) = tokio::select! {
         answer = &mut forwarded => {
-            let has_records = answer.as_ref().is_some_and(|answer| answer.get(6..8) != Some(&[0, 0]));
-            let limit = if has_records { GRACE } else { SEARCH_TIMEOUT };
+            let limit = if has_records(answer.as_deref()) { GRACE } else { SEARCH_TIMEOUT };
             (answer, timeout(limit, system).await.unwrap_or_default())
         }
         known = &mut system => match known.is_empty() {
@@ -62,6 +72,23 @@ async fn choose(
             .filter(agrees)
             .unwrap_or_else(|| question.answer(Code::Good, &known)),
     )
+}
+
+fn has_records(answer: Option<&[u8]>) -> bool {
+    answer.is_some_and(|answer| answer.get(6..8) != Some(&[0, 0]))
+}
+
+async fn name_of(address: IpAddr) -> Option<String> {
+    let permit = LOOKUPS
+        .try_acquire()
+        .ok()
+        .filter(|_| !address.is_loopback())?;
+    let found =
+        tokio::task::spawn_blocking(move || (godwit_system::host_name::of(address), permit).0);
+    let is_valid = |name: &String| {
+        name.len() < 254 && name.split('.').all(|label| (1..64).contains(&label.len()))
+    };
+    found.await.ok()?.filter(is_valid)
 }
 
 fn mentions(answer: &[u8], address: IpAddr) -> bool {

@@ -12,7 +12,7 @@ pub(super) fn tables(ruleset: &Ruleset) -> Vec<Table> {
         .map(|table| (text(table, "family"), text(table, "name")));
     names
         .filter(|(family, name)| {
-            matches!(*family, "ip" | "ip6") || *family == "inet" && !ruleset.is_of_network(name)
+            matches!(*family, "ip" | "ip6" | "inet") && !ruleset.is_of_network(name)
         })
         .map(|(family, name)| table(ruleset, family, name))
         .collect()

@@ -149,6 +149,27 @@ pub fn unavailable(addresses: &BTreeSet<Ipv4Addr>) -> BTreeMap<Ipv4Addr, String>
     )
 }
 
+/// What keeps some clients from reaching a VM at `address` through this host, which can serve it. It blocks.
+#[must_use]
+pub fn routing_warning(address: Ipv4Addr) -> Option<String> {
+    let host = Host::read().ok()?;
+    let (link, _) = uplink(&host, crate::BRIDGE, address).ok()?;
+    // Only the kernel knows which of several default routes wins. No specific route leads to a reserved address.
+    let routes: Vec<serde_json::Value> = IP
+        .ask(
+            "read the host's default route",
+            &["-json", "route", "get", "240.0.0.1"],
+        )
+        .ok()?;
+    let (used, lan) = (routes.first()?["dev"].as_str()?, &link.name);
+    (used != lan).then(|| {
+        format!(
+            "clients behind a router get no reply from {address} unless the hosts route to them through its LAN: this host's \
+             default route uses {used}, not {lan}; add a route for them on each host, such as `ip route add CLIENTS via ROUTER dev {lan}`"
+        )
+    })
+}
+
 /// Whether this host has the interface of any address. It does not block.
 #[must_use]
 pub fn has_links() -> bool {

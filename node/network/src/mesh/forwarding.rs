@@ -256,7 +256,13 @@ impl Places {
             let is_for_own = self
                 .node_at(packet.destination)
                 .is_some_and(|node| self.here.contains(&node));
-            let may = sent_by_guest && frame.destination == host_mac(own) && is_for_own;
+            // Some guests reply to the MAC address of the request, and not to their gateway.
+            let is_published = self
+                .guest_of(packet.source)
+                .is_some_and(|guest| guest.access.is_published_everywhere);
+            let is_reply = is_published && self.is_outside(packet.destination);
+            let may =
+                sent_by_guest && frame.destination == host_mac(own) && (is_for_own || is_reply);
             may.then_some(())?;
         }
         // The source tells this host's firewall that another node sent it.
@@ -320,6 +326,32 @@ pub(crate) mod tests {
         let nodes = addresses::nodes(Range::DEFAULT, [1, 2, 3].map(id), &BTreeSet::new());
         let guests = vec![guest(5, 2, &[1]), guest(6, 1, &[]), guest(7, 3, &[])];
         Places::new(Range::DEFAULT, [id(here)].into(), nodes, guests)
+    }
+
+    #[test]
+    fn the_subnet_of_a_network_without_running_vms_is_still_outside() {
+        let range: Range = "192.0.2.0/24".parse().unwrap();
+        let separate = vec![crate::Segment {
+            range,
+            is_private: false,
+            mtu: 1500,
+            own_address: None,
+        }];
+        let networks = crate::mesh::Networks {
+            separate,
+            ..Default::default()
+        };
+        for at in [vec![], vec![id(1)]] {
+            let is_stopped = at.is_empty();
+            let vm = Placed {
+                address: [192, 0, 2, 9].into(),
+                at,
+                ..guest(5, 1, &[])
+            };
+            let places = Places::new(Range::DEFAULT, [id(1)].into(), [].into(), vec![vm]);
+            let places = places.with_networks(networks.clone());
+            assert_eq!(places.is_outside(OUTSIDE.0.into()), is_stopped);
+        }
     }
 
     pub(crate) fn host(number: u8) -> (Mac, Ipv4Addr) {

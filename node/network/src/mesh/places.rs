@@ -74,6 +74,8 @@ pub struct Places {
     by_address: HashMap<Ipv4Addr, Mac>,
     pub(crate) holds: Holds,
     pub(super) networks: Networks,
+    /// The separate subnets with running VMs. Another may be part of the hosts' LAN.
+    used: Vec<Range>,
     pub(super) members: Members,
 }
 
@@ -92,6 +94,7 @@ impl Places {
             nodes,
             holds: Holds::default(),
             networks: Networks::default(),
+            used: Vec::new(),
             members: Members::default(),
             by_address: guests.iter().map(|g| (g.address, g.mac)).collect(),
             guests: guests.into_iter().map(|g| (g.mac, g)).collect(),
@@ -102,6 +105,12 @@ impl Places {
     /// The same places with these networks.
     #[must_use]
     pub fn with_networks(mut self, networks: Networks) -> Self {
+        let is_used = |range: &Range| {
+            self.guests()
+                .any(|vm| !vm.at.is_empty() && range.contains(vm.address))
+        };
+        let ranges = networks.separate.iter().map(|one| one.range);
+        self.used = ranges.filter(is_used).collect();
         self.networks = networks;
         self.members = self.find_members();
         self
@@ -181,9 +190,12 @@ impl Places {
         self.ranges().find_map(|range| range.owner(address))
     }
 
-    /// As [`Range::is_outside`], for all networks.
+    /// As [`Range::is_outside`], for all networks that are in use.
     pub(super) fn is_outside(&self, address: IpAddr) -> bool {
-        self.ranges().all(|range| range.is_outside(address))
+        self.used
+            .iter()
+            .chain([&self.range])
+            .all(|range| range.is_outside(address))
     }
 
     pub(super) fn is_gateway(&self, address: IpAddr) -> bool {

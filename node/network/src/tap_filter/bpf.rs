@@ -76,6 +76,33 @@ pub(super) fn compile_with(condition: &Condition, yes: u32, no: u32) -> Vec<Inst
     program.reversed.into_iter().rev().collect()
 }
 
+/// Programs with the same effect as these in a row, of up to `limit` instructions. Each program costs a frame an indirect call.
+pub(super) fn join<'a>(
+    programs: impl IntoIterator<Item = &'a Vec<Instruction>>,
+    limit: usize,
+) -> Vec<Vec<Instruction>> {
+    let mut joined: Vec<Vec<Instruction>> = Vec::new();
+    for next in programs {
+        match joined.last_mut() {
+            Some(last) if last.len() + next.len() <= limit => {
+                for (to_end, one) in (0..).zip(last.iter_mut().rev()) {
+                    if *one == instruction(RETURN, [0; 2], CONTINUE) {
+                        *one = instruction(JUMP, [0; 2], to_end);
+                    }
+                }
+                last.extend(next);
+            }
+            _ => joined.push(next.clone()),
+        }
+    }
+    joined
+}
+
+fn instruction(code: u16, [yes, no]: [u8; 2], value: u32) -> Instruction {
+    let ([low, high], [a, b, c, d]) = (code.to_ne_bytes(), value.to_ne_bytes());
+    [low, high, yes, no, a, b, c, d]
+}
+
 /// An index into [`Program::reversed`].
 type Label = usize;
 
@@ -247,9 +274,8 @@ impl Program {
         (self.reversed.len() - 1 - target) as u32
     }
 
-    fn emit(&mut self, code: u16, [yes, no]: [u8; 2], value: u32) -> Label {
-        let ([low, high], [a, b, c, d]) = (code.to_ne_bytes(), value.to_ne_bytes());
-        self.reversed.push([low, high, yes, no, a, b, c, d]);
+    fn emit(&mut self, code: u16, jumps: [u8; 2], value: u32) -> Label {
+        self.reversed.push(instruction(code, jumps, value));
         self.reversed.len() - 1
     }
 }

@@ -2,9 +2,12 @@
 
 use std::io;
 use std::os::fd::OwnedFd;
+use std::time::Duration;
 
 use godwit_system::ebpf::{Map, load_classifier};
+use rustix::time::{ClockId, clock_gettime};
 
+use super::netlink::{Link, Stage};
 use crate::assembler::Operand::{self, In, Pointer, Value};
 use crate::assembler::Size::{U16, U32, U64};
 use crate::assembler::Test::{Different, Equal, Less};
@@ -13,7 +16,6 @@ use crate::assembler::{Address, Assembler, CONTINUE, DROP, Label, R0, R1, Regist
 
 /// The flows of a map, which then takes about 1.8 MB.
 const CAPACITY: u32 = 16_384;
-/// How long a flow may be idle.
 const TIMEOUT_MS: i32 = 120_000;
 
 const UDP: u8 = 17;
@@ -30,6 +32,73 @@ const fn key(offset: i16) -> Address {
 /// The copy of the IP header, and what follows it.
 const fn packet(offset: i16) -> Address {
     (STACK, offset - 104)
+}
+
+/// A direction, a key, and the milliseconds until the flow ends.
+const RECORD_BYTES: usize = 1 + 40 + 4;
+
+/// The flows of a tap in each restricted direction. They outlive the tap.
+#[derive(Debug)]
+pub struct Flows([Option<Map<40, 8>>; 2]);
+
+impl Flows {
+    /// How long a flow may be idle.
+    pub const TIMEOUT: Duration = Duration::from_millis(TIMEOUT_MS as u64);
+
+    /// # Errors
+    /// The tap is missing, or this process lacks `CAP_SYS_ADMIN`.
+    pub fn of_tap(tap: &str) -> io::Result<Self> {
+        let link = Link::open(tap)?;
+        let open = |gate| link.loaded(gate)?.map(Map::of_program).transpose();
+        Ok(Self([
+            open(Stage::INBOUND.gate)?,
+            open(Stage::OUTBOUND.gate)?,
+        ]))
+    }
+
+    /// The flows that had a packet within this time, for [`Self::import`] on another host.
+    ///
+    /// # Errors
+    /// The kernel's error.
+    pub fn export(&self, active_within: Duration) -> io::Result<Vec<u8>> {
+        let least_left = Self::TIMEOUT.saturating_sub(active_within).as_millis() as u64;
+        let mut records = Vec::new();
+        for (direction, map) in (0..).zip(&self.0) {
+            let entries = map.as_ref().map(|map| map.entries(CAPACITY)).transpose()?;
+            let now = now_ms();
+            for (key, end) in entries.into_iter().flatten() {
+                let left = u64::from_ne_bytes(end).saturating_sub(now);
+                if left > least_left {
+                    records.push(direction);
+                    records.extend(key.into_iter().chain((left as u32).to_le_bytes()));
+                }
+            }
+        }
+        Ok(records)
+    }
+
+    /// Adds flows, and shortens none. The rules of this tap still decide whether their replies pass.
+    ///
+    /// # Errors
+    /// The kernel's error.
+    pub fn import(&self, records: &[u8]) -> io::Result<()> {
+        let (records, now) = (records.as_chunks::<RECORD_BYTES>().0, now_ms());
+        for &[direction, key @ .., a, b, c, d] in records.iter().take(2 * CAPACITY as usize) {
+            let end = now + u64::from(u32::from_le_bytes([a, b, c, d]).min(TIMEOUT_MS as u32));
+            if let Some(Some(map)) = self.0.get(usize::from(direction))
+                && map.read(&key).map_or(0, u64::from_ne_bytes) < end
+            {
+                map.insert(&key, end.to_ne_bytes())?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The clock of the programs.
+fn now_ms() -> u64 {
+    let now = clock_gettime(ClockId::Monotonic);
+    now.tv_sec as u64 * 1000 + now.tv_nsec as u64 / 1_000_000
 }
 
 /// The program that records flows, and the one that drops all but their replies. The map lives as long as they do.

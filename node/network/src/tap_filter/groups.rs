@@ -19,7 +19,7 @@ use super::rules::{L3, at, is};
 /// Bounds the kernel memory of a tap.
 pub(super) const MAX_PROGRAMS: usize = 128;
 /// The instructions of the rules in one program. The kernel expands loads, and then limits the length of jumps.
-const BUDGET: usize = 3000;
+pub(super) const BUDGET: usize = 3000;
 /// The most MAC addresses, and the most port ranges, in one condition.
 const CHUNK: usize = 100;
 

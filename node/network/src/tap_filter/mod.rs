@@ -1,8 +1,8 @@
 //! Filters on a VM's tap: anti-spoofing, isolation from the host, other networks and other projects, security groups and VLANs
 //! (`docs/spec/firewall.md`).
 //!
-//! All are properties of the tap, set before the VM gets it and removed with it. TCP needs no state, and the table of UDP flows
-//! fills again by itself, so nothing has to migrate.
+//! All are properties of the tap, set before the VM gets it and removed with it. TCP needs no state, and UDP flows that
+//! a new tap could not copy return with the VM's next packets.
 
 mod bpf;
 mod broadcasts;
@@ -24,6 +24,7 @@ use std::net::Ipv4Addr;
 
 pub(crate) use broadcasts::FROM_TAP;
 pub use exempt::{MAX_SERVICE_PORTS, is_enforced, service_ports};
+pub use flows::Flows;
 pub use groups::{Rules, Source};
 use netlink::{Link, Stage};
 pub use networks::Separation;

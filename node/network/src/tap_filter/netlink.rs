@@ -37,6 +37,7 @@ const TCA_BPF_OPS_LEN: u16 = 4;
 const TCA_BPF_OPS: u16 = 5;
 const TCA_BPF_FD: u16 = 6;
 const TCA_BPF_FLAGS: u16 = 8;
+const TCA_BPF_ID: u16 = 11;
 const TCA_BPF_FLAG_ACT_DIRECT: u32 = 1;
 const TC_H_INGRESS: u32 = 0xffff_fff1;
 const INGRESS_HANDLE: u32 = 0xffff_0000;
@@ -78,7 +79,7 @@ impl Stage {
 pub(super) struct RuleStages {
     /// Records UDP flows for the other direction.
     pub(super) record: Stage,
-    /// Accepts what needs no rule.
+    /// Accepts what needs no rule, while no flows are tracked. Otherwise `rules` does that.
     pub(super) exempt: Stage,
     pub(super) rules: Stage,
     /// Drops all but the replies to recorded flows.
@@ -136,13 +137,18 @@ impl Link {
         self.request(RTM_SETLINK, 0, &[0, self.index, 0, 0], &[mtu])
     }
 
-    /// Whether `stage` has a program.
-    pub(super) fn has(&self, stage: Stage) -> io::Result<bool> {
+    /// The ID of the eBPF program of `stage`, if it has one.
+    pub(super) fn loaded(&self, stage: Stage) -> io::Result<Option<u32>> {
+        use crate::tunnel::netlink::{request, value, values};
         let fields = self.filter_fields(stage, 1).map(u32::to_ne_bytes);
-        found(
-            crate::tunnel::netlink::request(None, RTM_GETTFILTER, 0, fields.as_flattened())
-                .map(drop),
-        )
+        let filters = match request(None, RTM_GETTFILTER, 0, fields.as_flattened()) {
+            Ok(filters) => filters,
+            Err(error) => return found(Err(error)).map(|_| None),
+        };
+        Ok(filters.first().and_then(|filter| {
+            let attributes = filter.get(size_of_val(&fields)..)?;
+            value(values(attributes, TCA_OPTIONS).next()?, TCA_BPF_ID).map(u32::from_ne_bytes)
+        }))
     }
 
     /// A `struct tcmsg`.

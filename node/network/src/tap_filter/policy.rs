@@ -7,7 +7,7 @@ use std::sync::Arc;
 use godwit_system::ebpf::load_classifier;
 
 use super::bpf::{self, ACCEPT, CONTINUE, Condition, Instruction};
-use super::groups::{self, MAX_PROGRAMS, Part, Rules};
+use super::groups::{self, BUDGET, MAX_PROGRAMS, Part, Rules};
 use super::netlink::{Link, RuleStages, Stage};
 use super::projects::{self, End, Subnet};
 use super::{Separation, broadcasts, exempt, flows, vlan};
@@ -37,7 +37,7 @@ pub enum Tracking {
     /// By their high port. An older version can take over such a tap.
     #[default]
     Off,
-    /// By either, because the VM has arrived with flows that this tap has not seen.
+    /// By either, because the VM has flows from before the tracking began.
     Learning,
     /// By their flow.
     On,
@@ -257,10 +257,11 @@ fn set_direction(
         return all.into_iter().try_for_each(|stage| link.set(stage, &[]));
     };
     let allow = || {
-        link.set(stages.exempt, &programs.exempt)?;
-        link.set(stages.rules, &programs.rules)?;
+        let all = programs.exempt.iter().chain(&programs.rules);
+        link.set(stages.rules, &bpf::join(all, BUDGET))?;
+        link.set(stages.exempt, &[])?;
         // The flows outlast changes of the rules, and restarts of the daemon.
-        if !link.has(stages.gate)? {
+        if link.loaded(stages.gate)?.is_none() {
             let [recorder, gate] = flows::load()?;
             link.set_loaded(record, &recorder)?;
             link.set_loaded(stages.gate, &gate)?;

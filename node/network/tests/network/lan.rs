@@ -194,3 +194,49 @@ fn connections_count_in_both_directions_and_a_limited_vm_gets_no_new_ones() {
     host.run(|| network.set_limited(&[].into()).unwrap());
     connect();
 }
+
+#[test]
+fn a_burst_of_connections_is_cut_off_and_a_stream_without_replies_is_not() {
+    let Some(world) = World::new() else { return };
+    let (network, _servers, _runtime) = world.open();
+    world.configure_guest();
+    // A smaller table would be that of the whole machine, so the rule gets smaller numbers instead.
+    world.host.sh(
+        "nft list chain inet godwit admitted_from | grep 'limit rate' >/dev/null
+        (echo flush chain inet godwit admitted_from; nft list chain inet godwit admitted_from) |
+            sed -E 's,over [0-9]+/second burst [0-9]+,over 1/hour burst 50,' | nft -f -",
+    );
+    let sink = world
+        .outside
+        .run(|| UdpSocket::bind("0.0.0.0:999").unwrap());
+    let sender = world.guest.run(|| UdpSocket::bind("0.0.0.0:0").unwrap());
+    for _ in 0..100 {
+        sender.send_to(b"x", (OUTSIDE, 999)).unwrap();
+        receive(&sink).unwrap();
+    }
+    for port in 1000..1500 {
+        sender.send_to(b"x", (OUTSIDE, port)).unwrap();
+    }
+    sender.send_to(b"x", (OUTSIDE, 999)).unwrap();
+    receive(&sink).unwrap();
+    assert_eq!(
+        world.host.run(|| network.connections().unwrap())[&guest_address()],
+        50
+    );
+}
+
+#[test]
+fn an_address_on_a_lan_without_the_default_route_gets_a_warning() {
+    let Some(world) = World::new() else { return };
+    world.host.sh(
+        "ip link add lan up type veth peer name other; ip address add 198.51.100.1/24 dev lan
+        ip route add default via 198.51.100.2 metric 5000",
+    );
+    let warning = |address: Ipv4Addr| world.host.run(|| lan::routing_warning(address));
+    assert_eq!(warning(ADDRESS), None);
+    assert!(
+        warning([198, 51, 100, 9].into())
+            .unwrap()
+            .contains("uses eth0, not lan")
+    );
+}

@@ -6,7 +6,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use etherparse::PacketBuilder;
-use godwit_network::tap_filter::{Policy, Rules, Source, Tracking};
+use godwit_network::tap_filter::{Flows, Policy, Rules, Source, Tracking};
 use godwit_network::{mac, prefix6};
 use godwit_proto::cluster::Traffic;
 use godwit_system::packet_socket;
@@ -90,7 +90,7 @@ fn address(number: u16, is_v6: bool) -> IpAddr {
 struct Model {
     inbound: Rules,
     outbound: Option<Rules>,
-    /// The datagrams that a rule has allowed on this tap.
+    /// The datagrams that a rule has allowed.
     flows: BTreeSet<Packet>,
     is_learning: bool,
 }
@@ -132,7 +132,7 @@ impl Model {
             Kind::Syn | Kind::Ping => false,
             Kind::Ack | Kind::Pong => self.has_rule(request, true),
             Kind::Udp if self.flows.contains(&request) => true,
-            // The request may have passed the previous tap.
+            // The request may have passed before the tracking began.
             Kind::Udp if packet.is_outbound => self.is_learning && self.has_rule(request, false),
             Kind::Udp => {
                 let port = packet.ports[1];
@@ -230,9 +230,9 @@ fn both_directions_agree_with_the_model_also_on_the_new_tap_of_a_migration() {
             flows: BTreeSet::new(),
             is_learning: false,
         };
-        // Before the migration, just after it, and later.
+        // After an upgrade, later, and after a migration.
         for (phase, packets) in phases.into_iter().enumerate() {
-            model.is_learning = phase == 1;
+            model.is_learning = phase == 0;
             let policy = Policy {
                 rules: Some(Arc::new(model.inbound.clone())),
                 outbound: model.outbound.clone().map(Arc::new),
@@ -243,11 +243,20 @@ fn both_directions_agree_with_the_model_also_on_the_new_tap_of_a_migration() {
                 },
                 ..Policy::default()
             };
-            if phase < 2 {
-                model.flows.clear();
-                host.run(|| Policy::default().apply("tap10", mac(VM), None).unwrap());
-            }
-            host.run(|| policy.apply("tap10", mac(VM), None).unwrap());
+            let old = (phase == 2).then(|| host.run(|| Flows::of_tap("tap10").unwrap()));
+            host.run(|| {
+                if phase != 1 {
+                    Policy::default().apply("tap10", mac(VM), None).unwrap();
+                }
+                policy.apply("tap10", mac(VM), None).unwrap();
+                let records = old
+                    .iter()
+                    .flat_map(|old| old.export(Flows::TIMEOUT).unwrap());
+                Flows::of_tap("tap10")
+                    .unwrap()
+                    .import(&Vec::from_iter(records))
+                    .unwrap();
+            });
             for packet in packets {
                 let (from, to) = if packet.is_outbound {
                     (&inside, &outside)

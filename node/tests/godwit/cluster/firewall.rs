@@ -3,6 +3,7 @@
 use std::net::{Ipv4Addr, SocketAddrV4, UdpSocket};
 use std::time::{Duration, Instant};
 
+use godwit_testkit::until;
 use rustix::net::{
     AddressFamily, SendFlags, SocketFlags, SocketType, ipproto, sendto, socket_with,
 };
@@ -10,7 +11,7 @@ use rustix::net::{
 use super::Cluster;
 use super::networks::{can_have_nat, reach_at, until_all_have};
 use super::sites::Site;
-use crate::reach::{in_own_namespaces_with_bridge, shell};
+use crate::reach::{in_own_namespaces_with_bridge, make_bridge, shell};
 use crate::support::{PATIENCE, field};
 
 /// TCP flags (RFC 9293).
@@ -51,6 +52,35 @@ fn create(cluster: &Cluster, name: &str, number: u8, net: &str) {
     let cmdline = format!("{net}ip:10.86.0.{number}/16 heartbeat=500");
     let nic = format!("--net default,ip=10.86.0.{number}");
     cluster.create_with(name, &cmdline, &nic);
+}
+
+#[test]
+fn udp_flows_and_a_port_on_every_node_follow_a_vm() {
+    if !can_have_nat() {
+        return;
+    }
+    make_bridge();
+    let cluster = Cluster::at(Site::apart(2));
+    until_all_have(&cluster, "default");
+    let rules = "--allow udp:7,from=any --allow udp:1-65535,to=any";
+    cluster.run(0, &format!("security-group create web {rules}"));
+    let options = "--net default,ip=10.86.0.2 --node a --publish nodes:7007:7/udp";
+    cluster.create_with("web", "net=ip:10.86.0.2/16 heartbeat=500", options);
+    let [a, b] = [0, 1].map(|node| &cluster.nodes[node].site);
+    let (host, _) = b.address.rsplit_once(':').unwrap();
+    let (socket, port) = (a.socket(), format!("{host}:7007"));
+    until("the VM's node reaches it through the other", || {
+        answers(&socket, &port)
+    });
+
+    // The guest never sends first, so its reply above is the only way to the flow.
+    cluster.run(0, "security-group set web --remove udp:7,from=any");
+    until("the rule is gone", || !answers(&a.socket(), &port));
+    for node in [1, 0] {
+        cluster.migrate(0, "web", node);
+        until("the flow has followed", || answers(&socket, &port));
+        assert!(!answers(&a.socket(), &port));
+    }
 }
 
 #[test]

@@ -228,7 +228,7 @@ fn join_request(secret: [u8; 16]) -> JoinRequest {
 }
 
 /// The requests, and the outcome for each sender, in the order of [`ALL`].
-const TABLE: [(&str, &str); 66] = [
+const TABLE: [(&str, &str); 67] = [
     ("join", "xxxxx-+d"),
     ("raft append", "+vvmm-nv"),
     ("raft vote", "+vvmm-nv"),
@@ -292,6 +292,7 @@ const TABLE: [(&str, &str); 66] = [
     ("data region", "+++mm-nd"),
     ("data pool-usage", "+++mm-nd"),
     ("data data-usage", "+++mm-nd"),
+    ("data flows", "+++mm-nd"),
     ("migration-token", "+++mm-n+"),
     ("renew-certificate", "+++mm-n+"),
     // A node that a recovery has removed must be able to learn that.
@@ -473,6 +474,14 @@ fn request(
         "data pool-usage" => data(DataRequest::PoolUsage(
             godwit_proto::id::PoolId::from_bytes([1; 16]),
         )),
+        "data flows" => data(DataRequest::Flows(Box::new(
+            godwit_proto::peer::FlowQuery {
+                guest,
+                epoch: Epoch::new(1),
+                mac: [2; 6],
+                active_within_ms: 1,
+            },
+        ))),
         "data data-usage" => data(DataRequest::DataUsage(vec![volume])),
         "data prepare-growth" => data(DataRequest::PrepareGrowth(volume, 512)),
         "data clone" => data(DataRequest::Clone(Box::new(CloneRequest {

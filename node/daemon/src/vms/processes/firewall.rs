@@ -6,16 +6,19 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
 
 use godwit_control_plane::state::{State, Watch};
-use godwit_network::tap_filter::{self, Policy, Tracking};
+use godwit_network::tap_filter::{self, Flows, Policy, Tracking};
+use godwit_peers::peers::Peers;
 use godwit_proto::cluster::{DesiredState, MachineNet, ObjectRef};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{Epoch, GuestId, Revision};
+use godwit_proto::peer::FlowQuery;
 use godwit_raft::Replica;
 use rustix::io::Errno;
 use tokio::sync::watch;
 use tokio::task::block_in_place;
 use tokio::time::sleep_until;
 
+use super::flow_transfer::{self, Cluster, FlowTables, NicKey, Runner};
 use super::{Guests, ProcessKey, net};
 use crate::host::poll::next_poll;
 use crate::network::policies::{Policies, has_projects};
@@ -26,9 +29,6 @@ use crate::vms::agent::AgentLoop;
 const PAUSE: Duration = Duration::from_millis(20);
 /// How often to retry if nothing changes.
 const RETRY: Duration = Duration::from_millis(500);
-
-/// How long the tap of a VM that has arrived also takes high ports for replies (FWL-14). An idle flow expires as soon.
-const LEARNING_TIME: Duration = Duration::from_secs(120);
 
 /// The policies of this node's taps.
 #[derive(Default)]
@@ -48,8 +48,11 @@ struct Taps {
     floor: Option<Revision>,
     /// Whether the last refresh has covered every tap.
     is_complete: bool,
-    /// The taps that have not seen all flows of their VM, each with the end of that; `None` until the VM has arrived.
-    learning: HashMap<String, Option<Instant>>,
+    /// The taps that began to track the flows of a running VM, each with the time by which it has seen all (FWL-10).
+    learning: HashMap<String, Instant>,
+    flows: FlowTables,
+    /// Those of the last refresh.
+    processes: Vec<ProcessKey>,
 }
 
 /// The VM for which a tap is created.
@@ -71,13 +74,7 @@ impl TapOwner<'_> {
                 .with_state(|state| Policies::new(state, taps.trusts(state).then_some(self.guest)))
         });
         let mut policies = policies.unwrap_or_default();
-        let mut policy = policies.of(self.guest, self.name, net);
-        taps.learn(
-            tap,
-            &mut policy,
-            self.epoch
-                .is_some_and(|epoch| policies.awaits(self.guest, epoch)),
-        );
+        let policy = policies.of(self.guest, self.name, net);
         let is_restricted = policy.restricts();
         taps.is_complete = false;
         // A refresh may have found the tap already.
@@ -95,6 +92,10 @@ impl TapOwner<'_> {
                 .with_fix("load the kernel modules sch_ingress and cls_bpf on the node; a VLAN or a security group also needs Linux 5.8 with the bpf system call")
         })?;
         taps.applied.insert(tap.into(), Some(policy));
+        if let Some(epoch) = self.epoch {
+            let source = policies.source(self.guest, epoch);
+            taps.share_flows((self.guest, epoch, net.mac), tap, source, true);
+        }
         Ok(is_restricted)
     }
 }
@@ -125,13 +126,7 @@ impl Taps {
 
     /// Whether the changes after `seen` can affect a tap.
     fn is_outdated(&self, state: &State, seen: Revision) -> bool {
-        if !self.is_complete
-            || self
-                .learning
-                .values()
-                .flatten()
-                .any(|end| *end <= Instant::now())
-        {
+        if !self.is_complete || self.learning.values().any(|end| *end <= Instant::now()) {
             return true;
         }
         let matters = |object| {
@@ -158,23 +153,39 @@ impl Taps {
                     || has_projects(state))
     }
 
-    /// Lets `policy` accept untracked replies while the tap `is_waiting` for its VM, and for a while after that or after
-    /// tracking has begun.
-    fn learn(&mut self, tap: &str, policy: &mut Policy, is_waiting: bool) {
+    /// Lets `policy` go on accepting untracked replies for a while after tracking has begun.
+    fn learn(&mut self, tap: &str, policy: &mut Policy) {
         let old = self.applied.get(tap).and_then(Option::as_ref);
         let was_untracked =
             old.is_some_and(|old| old.rules.is_some() && old.tracking == Tracking::Off);
         let (now, known) = (Instant::now(), self.learning.remove(tap));
-        let end = match known {
-            _ if policy.tracking == Tracking::Off => return,
-            _ if is_waiting => None,
-            Some(Some(end)) if end > now => Some(end),
-            Some(None) => Some(now + LEARNING_TIME),
-            None if was_untracked => Some(now + LEARNING_TIME),
-            _ => return,
-        };
-        self.learning.insert(tap.into(), end);
-        policy.tracking = Tracking::Learning;
+        let end = known.or(was_untracked.then(|| now + Flows::TIMEOUT));
+        if let Some(end) = end.filter(|end| *end > now && policy.tracking != Tracking::Off) {
+            self.learning.insert(tap.into(), end);
+            policy.tracking = Tracking::Learning;
+        }
+    }
+
+    /// Offers the flows of a tap to other nodes, and fetches those of `source`. Returns whether it tracks any.
+    fn share_flows(
+        &mut self,
+        key: NicKey,
+        tap: &str,
+        source: Option<Runner>,
+        has_changed: bool,
+    ) -> bool {
+        let is_tracked = self.directions(tap).is_some_and(|[inbound, _]| inbound);
+        if is_tracked {
+            self.flows.update(key, tap, source, has_changed);
+        }
+        is_tracked
+    }
+
+    /// Which of a tap's directions have a table of flows.
+    fn directions(&self, tap: &str) -> Option<[bool; 2]> {
+        let policy = self.applied.get(tap)?.as_ref()?;
+        (policy.tracking != Tracking::Off)
+            .then(|| [policy.rules.is_some(), policy.outbound.is_some()])
     }
 
     fn update(&mut self, tap: &str, net: &MachineNet, all: &[MachineNet], policy: Policy) {
@@ -211,17 +222,27 @@ pub(crate) fn run(
     guests: Arc<Guests>,
     agent: Arc<AgentLoop>,
     replica: Replica,
+    peers: Peers,
 ) -> impl Future<Output = ()> {
+    guests.firewall.taps().flows.cluster = Some(Cluster {
+        replica: replica.clone(),
+        peers,
+        runtime: tokio::runtime::Handle::current(),
+    });
     guests.firewall.replica.get_or_init(|| replica.clone());
     async move {
         let mut changes = replica.changes();
         let mut seen = Revision::default();
         loop {
             block_in_place(|| {
-                let taps = guests.firewall.taps();
+                let mut taps = guests.firewall.taps();
+                taps.flows.expire();
                 let is_outdated = replica.with_state(|state| {
                     taps.is_outdated(state, std::mem::replace(&mut seen, state.revision()))
                 });
+                // A tap's flows come and go with its process, which the state does not show.
+                let is_outdated = is_outdated
+                    || !taps.flows.is_empty() && !guests.processes().keys().eq(&taps.processes);
                 drop(taps);
                 if is_outdated {
                     guests.refresh_firewall(&agent, &replica, seen);
@@ -247,6 +268,12 @@ impl Guests {
         self.firewall.revision.subscribe()
     }
 
+    /// The UDP flows of a NIC, for the node that waits for its VM. It blocks.
+    pub(crate) fn export_flows(&self, query: &FlowQuery) -> Result<String, CodedError> {
+        let flows = self.firewall.taps().flows.find(query);
+        flow_transfer::export(flows, query)
+    }
+
     fn refresh_firewall(&self, agent: &AgentLoop, replica: &Replica, seen: Revision) {
         let mut taps = self.firewall.taps();
         taps.is_complete = false;
@@ -268,7 +295,8 @@ impl Guests {
         };
         taps.is_complete = true;
         let processes: Vec<_> = self.processes().keys().copied().collect();
-        let mut present = HashSet::new();
+        taps.processes.clone_from(&processes);
+        let (mut present, mut tracked) = (HashSet::new(), HashSet::new());
         for ProcessKey(id, epoch) in processes {
             let Some(guest) = guests.get(&id) else {
                 continue;
@@ -276,13 +304,22 @@ impl Guests {
             let nets = &guest.machine.nets;
             for (spec, net) in net::specs(id, epoch, &guest.machine).into_iter().zip(nets) {
                 let mut policy = policies.of(id, &guest.name, net);
-                taps.learn(&spec.tap, &mut policy, policies.awaits(id, epoch));
+                taps.learn(&spec.tap, &mut policy);
+                let before = taps.directions(&spec.tap);
                 taps.update(&spec.tap, net, nets, policy);
+                let (source, has_changed) = (
+                    policies.source(id, epoch),
+                    before != taps.directions(&spec.tap),
+                );
+                if taps.share_flows((id, epoch, net.mac), &spec.tap, source, has_changed) {
+                    tracked.insert(spec.tap.clone());
+                }
                 present.insert(spec.tap);
             }
         }
         taps.applied.retain(|tap, _| present.contains(tap));
         taps.learning.retain(|tap, _| present.contains(tap));
+        taps.flows.retain(|tap| tracked.contains(tap));
         if taps.is_complete {
             self.firewall.revision.send_replace(seen);
         }

@@ -9,6 +9,7 @@ mod end;
 pub(crate) mod ended_logs;
 mod execute;
 pub(crate) mod firewall;
+mod flow_transfer;
 mod force_off;
 mod forecast;
 mod hardware;

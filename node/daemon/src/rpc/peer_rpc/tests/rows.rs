@@ -66,6 +66,7 @@ pub(super) fn names(request: &PeerRequest) -> &'static [&'static str] {
             DataRequest::Region(..) => &["data region"],
             DataRequest::PoolUsage(_) => &["data pool-usage"],
             DataRequest::DataUsage(_) => &["data data-usage"],
+            DataRequest::Flows(_) => &["data flows"],
         },
         PeerRequest::MigrationToken(_) => &["migration-token"],
         PeerRequest::RenewCertificate(_) => &["renew-certificate"],
