@@ -243,10 +243,10 @@ pub fn requirement(state: &State, command: &Command) -> Option<Requirement> {
     let needed = match command.newest_field() {
         Some(field) if field.level > level => Requirement {
             level: field.level,
-            feature: match field.name.to_string() {
-                name if name == "new.details" => {
-                    "a description, a LAN address or the setting `ports`".into()
-                }
+            feature: match field.name.to_string().as_str() {
+                "new.details" => "a description, a LAN address or the setting `ports`".into(),
+                "create.nat" => "a separate or private network, or its MTU".into(),
+                "rule.outbound" => "an outbound rule".into(),
                 name => format!("setting the field `{name}`").into(),
             },
         },
