@@ -132,22 +132,17 @@ impl OwnGroups {
                 write(&home.dir.join(DAEMON).join("cpu.weight"), "10000")?;
             }
         }
-        make(&dir)?;
-        files(home)
-            .iter()
-            .try_for_each(|(file, value)| write(&dir.join(file), value))?;
-        write(&dir.join("cgroup.procs"), &pid.to_string())
+        repeat_if_removed(|| {
+            make(&dir)?;
+            files(home)
+                .iter()
+                .try_for_each(|(file, value)| write(&dir.join(file), value))?;
+            write(&dir.join("cgroup.procs"), &pid.to_string())
+        })
     }
 
     pub(super) fn place(&self, group: &str, pid: i32, limits: Limits) -> io::Result<()> {
-        let mut tries = 1..PLACINGS;
-        loop {
-            match self.try_place(group, pid, limits) {
-                // Another daemon has just started and removed the group, which was still empty.
-                Err(error) if error.kind() == ErrorKind::NotFound && tries.next().is_some() => {}
-                placed => return placed,
-            }
-        }
+        repeat_if_removed(|| self.try_place(group, pid, limits))
     }
 
     pub(super) fn resize(&self, group: &str, limits: Limits) -> io::Result<()> {
@@ -201,6 +196,17 @@ impl OwnGroups {
             if !is_removed {
                 tracing::debug!(dir = %dir.display(), "cannot remove a control group: it still has processes");
             }
+        }
+    }
+}
+
+/// Another daemon that starts removes a new group while it is still empty.
+fn repeat_if_removed(fill: impl Fn() -> io::Result<()>) -> io::Result<()> {
+    let mut tries = 1..PLACINGS;
+    loop {
+        match fill() {
+            Err(error) if error.kind() == ErrorKind::NotFound && tries.next().is_some() => {}
+            filled => return filled,
         }
     }
 }
@@ -341,7 +347,11 @@ fn write(path: &Path, value: &str) -> io::Result<()> {
     let opened = File::options().write(true).open(path);
     // The kernel expects the whole value in one write.
     let written = opened.and_then(|mut file| file.write_all(value.as_bytes()));
-    written.map_err(|error| failed("write to", path, &error))
+    written.map_err(|error| match rustix::io::Errno::from_io_error(&error) {
+        // The group was removed during the call.
+        Some(rustix::io::Errno::NODEV) => failed("write to", path, &ErrorKind::NotFound.into()),
+        _ => failed("write to", path, &error),
+    })
 }
 
 fn failed(what: &str, path: &Path, error: &io::Error) -> io::Error {
