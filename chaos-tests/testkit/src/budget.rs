@@ -4,7 +4,7 @@
 //! not converge. So a test claims its expected load before it starts anything, and waits until that much is free.
 //!
 //! A claim is an estimate for an undisturbed machine. On a slower one, the daemons of all tests take the CPUs, because they have
-//! priority over VMs, and a VM's process stands still for seconds. So a test also waits while the run queue is long.
+//! priority over VMs, and a VM's process stalls for seconds. So a test also waits while the run queue is long.
 
 use std::cell::RefCell;
 use std::fs::{self, File};
