@@ -41,6 +41,8 @@ impl Cluster {
 
 #[test]
 fn a_cluster_commits_and_replaces_its_leader_with_round_trips_of_250_ms() {
+    // This process delays the packets, and the daemons of many other tests would delay it further.
+    claim(Load::CROWD);
     let mut cluster = Cluster::with_faults(Leases::Default);
     let link = Link {
         loss_percent: 0,
