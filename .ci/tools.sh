@@ -49,6 +49,7 @@ tools() {
     want node nodejs # the dashboard's scripts
     want npm npm
     want chromium chromium # the dashboard, as people see it
+    want python3 python3   # starts it
     want curl curl # the examples
     want ssh openssh-client
     want xz xz-utils # compressed images

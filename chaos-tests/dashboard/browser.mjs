@@ -6,6 +6,6 @@ export const tools = createRequire(process.env.DASHBOARD_TOOLS ?? join(import.me
 
 /** Starts a headless browser that asks nothing of any other host. */
 export const browse = ({ chromium }, options = {}) => chromium.launch({
-  executablePath: process.env.CHROMIUM ?? '/usr/bin/chromium', headless: true, ...options,
+  executablePath: join(import.meta.dirname, 'chromium.py'), headless: true, ...options,
   args: ['--no-sandbox', '--disable-gpu', '--disable-quic', '--no-first-run', '--disable-background-networking', '--disable-component-update', '--disable-sync'],
 });

@@ -403,7 +403,7 @@ try {
   const wanted = process.argv.slice(2);
   for (const part of [stoppedVm, runningVm, screenInput, firmwareScreen, manyAtOnce, vmList, operations].filter(({ name }) => !wanted.length || wanted.includes(name))) {
     await part(context, address.split('#')[0]).catch(async (error) => {
-      const shown = await context.pages().at(-1)?.locator('main').innerText();
+      const shown = await context.pages().at(-1)?.locator('body').innerText();
       const events = (await ask('GET', '/v1/events?limit=20')).items.map(({ message }) => message);
       check(`${part.name} completes`, false, [error.stack, 'The page shows:', shown, 'The last events:', ...events].join('\n'));
     });

@@ -18,17 +18,11 @@ export const messages = [];
  * @type {(line: import('playwright-core').ConsoleMessage) => boolean}
  */
 const isDeletedObject = (line) => line.text().includes('404') && /\/v1\/(volumes|guests)\/[\da-f-]{36}\?/.test(line.location().url);
-/**
- * Nodes create and delete taps in the browser's network namespace, and Chromium then aborts its requests. The page repeats its reads.
- * @type {(line: import('playwright-core').ConsoleMessage) => boolean}
- */
-const isInterruptedRead = (line) => line.text().includes('ERR_NETWORK_CHANGED');
 
 export async function tab(context) {
   const page = await context.newPage();
   page.setDefaultTimeout(60_000);
-  page.on('console', (line) => /error|warn/.test(line.type()) && !isDeletedObject(line) && !isInterruptedRead(line)
-    && messages.push(`${line.text()} ${line.location().url}`));
+  page.on('console', (line) => /error|warn/.test(line.type()) && !isDeletedObject(line) && messages.push(`${line.text()} ${line.location().url}`));
   page.on('pageerror', (error) => messages.push(error.stack));
   return page;
 }
