@@ -39,11 +39,18 @@ impl Keepers {
 
 /// Whether the object of a series still exists.
 pub(super) fn exists(state: &State, series: SeriesId) -> bool {
-    match series {
-        SeriesId::Guest(id) => state.guest(id).is_some(),
-        SeriesId::Node(id) => state.node(id).is_some(),
-        SeriesId::Pool(pool, node) => state.pool(pool).is_some() && state.node(node).is_some(),
-    }
+    created(state, series).is_some()
+}
+
+/// When the object of a series was created, in seconds since 1970.
+pub(super) fn created(state: &State, series: SeriesId) -> Option<u64> {
+    let node = |id| Some(state.node(id)?.meta.created);
+    let at = match series {
+        SeriesId::Guest(id) => state.guest(id)?.meta.created,
+        SeriesId::Node(id) => node(id)?,
+        SeriesId::Pool(pool, id) => state.pool(pool)?.meta.created.max(node(id)?),
+    };
+    Some(at.as_millis() / 1000)
 }
 
 /// Whether `sender` may have measured a series. A worker counts only for the VMs that it has now.

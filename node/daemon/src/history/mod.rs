@@ -8,12 +8,13 @@
 
 mod coverage;
 mod file;
+mod gaps;
 mod keepers;
 mod maintenance;
 mod sender;
 mod store;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -23,14 +24,12 @@ use godwit_api::StoredHistory;
 use godwit_peers::peers::Peers;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::NodeId;
-use godwit_proto::peer::{
-    HistoryPoint, HistoryQuery, HistoryRequest, PeerRequest, PeerResponse, SeriesId,
-};
+use godwit_proto::peer::{HistoryQuery, HistoryRequest, PeerRequest, PeerResponse};
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
 use self::coverage::Coverage;
-use self::keepers::{COPIES, Keepers};
+use self::keepers::Keepers;
 use self::store::{Found, Store};
 use crate::consensus::cluster_log::ClusterLog;
 use crate::host::clock::now_millis;
@@ -41,7 +40,7 @@ use crate::threads::run_blocking;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the removal of a node waits for the handover of its files.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long a read waits for one last node, whose series all have another copy.
+/// How long a read waits for one last node, whose series are all complete without it.
 const LAST_NODE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Older measurements could overwrite newer ones in the finest tier.
 const MAX_AGE_MS: u32 = 3_700_000;
@@ -76,13 +75,20 @@ impl Archive {
         let now_ms = now_millis().as_millis();
         match request {
             HistoryRequest::Record(mut measurements) => {
-                self.log.with_state(|state| {
+                let keepers = self.log.with_state(|state| {
                     measurements.retain(|one| {
                         one.age_ms <= MAX_AGE_MS && keepers::may_report(state, from, one.series)
                     });
+                    Keepers::of_cluster(state)
                 });
-                self.with_files(move |store| store.record(&measurements, now_ms))
-                    .await?;
+                let mut of_others = BTreeSet::from_iter(measurements.iter().map(|one| one.series));
+                of_others.retain(|series| !keepers.of(*series).contains(&self.me));
+                self.with_files(move |store| {
+                    let recorded = store.record(&measurements, now_ms);
+                    store.note_partial(of_others);
+                    recorded
+                })
+                .await?;
             }
             HistoryRequest::Merge(series, content) => {
                 self.with_files(move |store| store.merge(series, &content, now_ms / 1000))
@@ -105,36 +111,36 @@ impl Archive {
     pub(crate) async fn read(&self, query: HistoryQuery) -> StoredHistory {
         use futures_util::StreamExt;
         let keepers = self.log.with_state(Keepers::of_cluster).0;
-        let requests = keepers
-            .iter()
-            .map(|node| self.call(*node, HistoryRequest::Read(query.clone())));
+        let requests = keepers.iter().map(|node| {
+            let response = self.call(*node, HistoryRequest::Read(query.clone()));
+            async move { (node, response.await) }
+        });
         let mut responses = futures_util::stream::FuturesUnordered::from_iter(requests);
-        let mut merged = BTreeMap::<SeriesId, BTreeMap<u64, HistoryPoint>>::new();
-        let mut missing = keepers.len();
-        let (mut coverage, mut has_loss) = (BTreeMap::<String, Coverage>::new(), false);
-        let is_complete = |missing| missing < COPIES.min(keepers.len());
+        let mut merged = gaps::Points::new();
+        let mut silent = BTreeSet::from_iter(keepers.iter().copied());
+        let mut coverage = BTreeMap::<String, Coverage>::new();
+        let (now, mut is_incomplete) = (now_millis().as_millis() / 1000, true);
         let still_exists = |name: &str| {
             let exists = |series| self.log.with_state(|state| keepers::exists(state, series));
             name.parse().is_ok_and(exists)
         };
         loop {
-            let limit = if is_complete(missing) && !has_loss {
-                LAST_NODE_TIMEOUT
-            } else {
-                2 * REQUEST_TIMEOUT
+            let limit = match is_incomplete {
+                true => 2 * REQUEST_TIMEOUT,
+                false => LAST_NODE_TIMEOUT,
             };
-            let Ok(Some(response)) = timeout(limit, responses.next()).await else {
+            let Ok(Some((node, response))) = timeout(limit, responses.next()).await else {
                 break;
             };
             let Ok(found) = response.and_then(parse_document::<Found>) else {
                 continue;
             };
-            missing -= 1;
+            silent.remove(node);
             for (name, copy) in found.coverage {
                 let all = coverage.entry(name).or_insert(copy);
                 *all = all.union(copy);
             }
-            has_loss = coverage
+            let has_loss = coverage
                 .iter()
                 .any(|(name, all)| all.has_loss(&query) && still_exists(name));
             for (series, points) in found
@@ -152,13 +158,16 @@ impl Archive {
                     known.marks = marks;
                 }
             }
+            let may_be_filled =
+                |state: &_| gaps::may_be_filled(state, &silent, &query, &merged, now);
+            is_incomplete = has_loss || self.log.with_state(may_be_filled);
         }
         let series = merged
             .into_iter()
             .map(|(series, points)| (series, points.into_values().collect()));
         StoredHistory {
             series: series.collect(),
-            is_incomplete: !is_complete(missing) || has_loss,
+            is_incomplete,
         }
     }
 

@@ -1,11 +1,11 @@
 //! Sends this node's measurements to their keepers. One that was unreachable gets what it has missed of the last hour (HIS-03).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use godwit_proto::id::NodeId;
-use godwit_proto::peer::{HistoryRequest, Measurement};
+use godwit_proto::peer::{HistoryRequest, Measurement, SeriesId};
 
 use super::Archive;
 use super::keepers::Keepers;
@@ -16,6 +16,8 @@ use crate::vms::history::LoadHistory;
 const INTERVAL: Duration = Duration::from_secs(10);
 /// The most measurements in a request, which is about 2 MB.
 const MAX_BATCH: usize = 20_000;
+/// What a substitute for the keepers gets in each round. It ignores the samples that it has.
+const RECENT: Duration = Duration::from_mins(1);
 
 impl Archive {
     /// Never returns.
@@ -37,11 +39,13 @@ impl Archive {
             };
             confirmed.retain(|node, _| keepers.0.contains(node));
             let mut owned = BTreeMap::<NodeId, Vec<_>>::new();
-            for series in history.series(self.me) {
+            let all = history.series(self.me);
+            for &series in &all {
                 for keeper in keepers.of(series) {
                     owned.entry(keeper).or_default().push(series);
                 }
             }
+            let mut working = BTreeSet::from_iter(up.iter().copied());
             let requests = up.into_iter().filter_map(|node| {
                 let after = confirmed.get(&node).copied().unwrap_or_default();
                 let batch = history.measurements(owned.get(&node)?, after, boot_time());
@@ -58,10 +62,32 @@ impl Archive {
                 {
                     tracing::warn!(%error, "cannot store the load history; retrying");
                 }
-                confirmed.extend(result.ok().map(|_| (node, until)));
+                if result.is_ok() {
+                    confirmed.insert(node, until);
+                } else {
+                    working.remove(&node);
+                }
+            }
+            // Without a substitute, a restart or an outage of over an hour would lose these samples.
+            let (orphans, now) = (without_keeper(all, &keepers, &working), boot_time());
+            let recent = history.measurements(&orphans, now.saturating_sub(RECENT), now);
+            if let Some(substitute) = working.get(&self.me).or(working.first())
+                && let Some((_, batch)) = oldest(recent, MAX_BATCH)
+                && let Err(error) = self.call(*substitute, HistoryRequest::Record(batch)).await
+            {
+                tracing::debug!(%error, "cannot store the history of series without a keeper");
             }
         }
     }
+}
+
+fn without_keeper(
+    mut all: Vec<SeriesId>,
+    keepers: &Keepers,
+    working: &BTreeSet<NodeId>,
+) -> Vec<SeriesId> {
+    all.retain(|one| !keepers.of(*one).iter().any(|node| working.contains(node)));
+    all
 }
 
 /// About the `limit` oldest measurements, and the end of the last one. All that end at that time are included.

@@ -70,9 +70,17 @@ impl Store {
 
     /// This node may have missed samples.
     pub(super) fn note_absence(&mut self) {
-        for (name, coverage) in &mut self.index.files {
-            coverage.may_have_gaps = true;
-            self.outdated.extend(name.parse::<SeriesId>());
+        let all = self.index.files.keys().filter_map(|name| name.parse().ok());
+        self.note_partial(all.collect());
+    }
+
+    /// This node may have only some samples of these series.
+    pub(super) fn note_partial(&mut self, all: BTreeSet<SeriesId>) {
+        for series in all {
+            if let Some(coverage) = self.index.files.get_mut(&series.to_string()) {
+                coverage.may_have_gaps = true;
+                self.outdated.insert(series);
+            }
         }
     }
 

@@ -67,13 +67,15 @@ fn the_history_survives_a_migration_a_restart_and_a_lost_node() {
     let log = cluster.run(0, "vm logs web");
     assert!(log["ended"].is_string() && log["text"] != "", "{log}");
 
-    let before = top(&cluster);
+    let before = cluster.until("all keepers respond", |cluster| {
+        Some(top(cluster)).filter(|found| found["incomplete"].is_null())
+    });
     cluster.restart(0);
     cluster.restart(1);
     cluster.kill(2);
     cluster.until("two nodes have all of the history", |cluster| {
         let after = top(cluster);
         let kept = |kind, name| sampled(&after, kind, name) >= sampled(&before, kind, name).max(1);
-        kept("guests", "web") && kept("nodes", NAMES[2]) && after["incomplete"].is_null()
+        kept("guests", "web") && kept("nodes", NAMES[2])
     });
 }
