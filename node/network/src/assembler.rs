@@ -2,6 +2,8 @@
 
 use std::os::fd::RawFd;
 
+use rustix::time::{ClockId, clock_gettime};
+
 /// `TC_ACT_UNSPEC` and `TC_ACT_SHOT`.
 pub(crate) const CONTINUE: i32 = -1;
 pub(crate) const DROP: i32 = 2;
@@ -14,6 +16,9 @@ pub(crate) const STACK: Register = Register(10);
 /// Fields of that struct (`linux/bpf.h`).
 pub(crate) const MARK: Address = (SKB, 8);
 pub(crate) const VLAN_PRESENT: Address = (SKB, 20);
+pub(crate) const PRIORITY: Address = (SKB, 32);
+pub(crate) const DATA: Address = (SKB, 76);
+pub(crate) const DATA_END: Address = (SKB, 80);
 
 /// The numbers of helpers (`linux/bpf.h`).
 pub(crate) mod helper {
@@ -246,4 +251,10 @@ impl Assembler {
         self.code
             .push([code, from.0 << 4 | to.0, low, high, a, b, c, d]);
     }
+}
+
+/// The clock of [`Assembler::now_ms`].
+pub(crate) fn now_ms() -> u64 {
+    let now = clock_gettime(ClockId::Monotonic);
+    now.tv_sec as u64 * 1000 + now.tv_nsec as u64 / 1_000_000
 }

@@ -27,30 +27,54 @@ fn setting(name: &str) -> Option<u32> {
     text.ok()?.trim().parse().ok()
 }
 
+/// Who has a share of the connection table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ConnectionOwner {
+    /// The NIC with this address.
+    Nic(Ipv4Addr),
+    /// All VMs together, for what they open from other addresses than their own.
+    Foreign,
+}
+
 impl NatNetwork {
-    /// The number of tracked connections from and to each NIC, over IPv4 and IPv6.
+    /// The number of tracked connections from and to each owner, over IPv4 and IPv6.
     ///
     /// # Errors
     /// The kernel lacks `nf_conntrack_netlink`.
-    pub fn connections(&self) -> io::Result<BTreeMap<Ipv4Addr, u32>> {
+    pub fn connections(&self) -> io::Result<BTreeMap<ConnectionOwner, u32>> {
         let mut counts = BTreeMap::new();
-        for ends in conntrack::ends()? {
-            let owners = ends
-                .into_iter()
-                .filter_map(|end| self.config.segments().find_map(|one| one.range.owner(end)));
-            for owner in owners {
+        let nic = |end| self.config.segments().find_map(|one| one.range.owner(end));
+        for (ends, is_foreign) in conntrack::ends(table::FOREIGN_LABEL)? {
+            let [opener, other] = ends.map(|end| nic(end).map(ConnectionOwner::Nic));
+            let opener = is_foreign.then_some(ConnectionOwner::Foreign).or(opener);
+            for owner in opener.into_iter().chain(other) {
                 *counts.entry(owner).or_default() += 1;
             }
         }
         Ok(counts)
     }
 
-    /// Drops the new connections of exactly the NICs with these addresses.
+    /// Drops the new connections of exactly these owners.
     ///
     /// # Errors
     /// The table is gone, or this process lacks the privilege.
-    pub fn set_limited(&self, addresses: &BTreeSet<Ipv4Addr>) -> Result<(), NetworkError> {
-        let text = table::nics(&self.config.table, "limited", addresses);
+    pub fn set_limited(&self, owners: &BTreeSet<ConnectionOwner>) -> Result<(), NetworkError> {
+        let addresses = owners.iter().filter_map(|owner| match owner {
+            ConnectionOwner::Nic(address) => Some(*address),
+            ConnectionOwner::Foreign => None,
+        });
+        let name = &self.config.table;
+        let mut text = table::nics(name, "limited", &addresses.collect());
+        let families = owners
+            .get(&ConnectionOwner::Foreign)
+            .map(|_| "ipv4, ipv6".into());
+        table::fill(
+            &mut text,
+            "set",
+            name,
+            "limited_foreign",
+            families.into_iter(),
+        );
         NFT.run("limit the connections of VMs", &["-f", "-"], &text)?;
         Ok(())
     }

@@ -13,6 +13,7 @@ const GET: u16 = 1 << 8 | 1;
 const DELETE: u16 = 1 << 8 | 2;
 const TUPLE_ORIGINAL: u16 = 1;
 const TUPLE_REPLY: u16 = 2;
+const LABELS: u16 = 22;
 const TUPLE_IP: u16 = 1;
 const TUPLE_PROTOCOL: u16 = 2;
 const PROTOCOL_NUMBER: u16 = 1;
@@ -46,12 +47,17 @@ pub(crate) fn delete(is_stale: &dyn Fn(&Entry) -> bool) -> io::Result<()> {
     Ok(())
 }
 
-/// The two machines of each entry of any protocol, as they know themselves.
-pub(crate) fn ends() -> io::Result<Vec<[IpAddr; 2]>> {
+/// The two machines of each entry of any protocol, as they know themselves, and whether it has this label.
+pub(crate) fn ends(label: usize) -> io::Result<Vec<([IpAddr; 2], bool)>> {
     let messages = request(Some(NETFILTER), GET, DUMP, &[0; 4])?;
     let each = messages.iter().filter_map(|message| {
-        let source = |tuple| address(values(message.get(4..)?, tuple).next()?, 0);
-        Some([source(TUPLE_ORIGINAL)?, source(TUPLE_REPLY)?])
+        let attributes = message.get(4..)?;
+        let source = |tuple| address(values(attributes, tuple).next()?, 0);
+        let labels = value(attributes, LABELS).map_or(0, u128::from_le_bytes);
+        Some((
+            [source(TUPLE_ORIGINAL)?, source(TUPLE_REPLY)?],
+            labels >> label & 1 == 1,
+        ))
     });
     Ok(each.collect())
 }

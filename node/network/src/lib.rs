@@ -46,7 +46,7 @@ use godwit_proto::cluster::NatOptions;
 
 pub use address_watch::AddressWatch;
 pub use addresses::{Range, RangeError, address, derived6, mac, nodes, prefix6};
-pub use connections::exceeded_limit;
+pub use connections::{ConnectionOwner, exceeded_limit};
 pub use error::NetworkError;
 pub use firewall_watch::FirewallWatch;
 pub use godwit_proto::cluster::Protocol;

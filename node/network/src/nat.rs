@@ -333,7 +333,7 @@ impl NatNetwork {
             self.warnings.push(error.to_string());
         }
         if let Err(error) = write(
-            "limit the rate of new connections, which needs the module nft_limit",
+            "limit the rate of new connections, which needs the module nft_limit and CONFIG_NF_CONNTRACK_LABELS",
             &rate,
         ) {
             self.warnings.push(error.to_string());

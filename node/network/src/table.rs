@@ -18,6 +18,13 @@ const MARK: &str = "godwit network of ";
 pub(crate) const MARKED: u32 = 0x67;
 /// The priority that tags packets from isolated taps, because IP hooks see only the bridge. A mark would affect routing.
 const ISOLATED: &str = "6777:0";
+/// The priority of a packet whose source address is not that of its NIC, and of one that is from an isolated tap too. Queues
+/// look only at the last four bits.
+pub(crate) const FOREIGN: i32 = 0x6777_0010;
+const FOREIGN_TEXT: &str = "6777:10";
+const ISOLATED_FOREIGN: &str = "6777:20";
+/// The bit in the labels of the connections that such packets open. A mark would collide with those of other firewalls.
+pub(crate) const FOREIGN_LABEL: usize = 103;
 
 /// The text that tells whose a bridge or a table is.
 pub(crate) fn mark(owner: &str) -> String {
@@ -93,6 +100,7 @@ table inet {table} {{
     # The VMs that have too many connections.
     set limited4 {{ type ipv4_addr; }}
     set limited6 {{ type ipv6_addr; flags interval; }}
+    set limited_foreign {{ type nf_proto; }}
     set peers4 {{ type ipv4_addr; }}
     set peers6 {{ type ipv6_addr; }}
     # The host answers its own loopback addresses on the bridge, so that published ports work there. Guests may not.
@@ -120,8 +128,15 @@ table inet {table} {{
         ct status & confirmed == 0 jump admitted_from
     }}
     chain admitted_from {{
+        ip saddr 0.0.0.0 return
+        meta priority {{ {FOREIGN_TEXT}, {ISOLATED_FOREIGN} }} goto admitted_foreign
+        iifname "{bridge}" ip saddr != {range} goto admitted_foreign
+        iifname "{bridge}" ip6 saddr != {range6} goto admitted_foreign
         ip saddr @limited4 drop
         ip6 saddr @limited6 drop
+    }}
+    chain admitted_foreign {{
+        meta nfproto @limited_foreign drop
     }}
     chain admitted_to {{
         ip daddr @limited4 drop
@@ -249,6 +264,7 @@ flush table bridge {table}
 table bridge {table} {{
     chain to_host {{
         type filter hook input priority filter; policy accept;
+        iifgroup {ISOLATED_GROUP} meta priority {FOREIGN_TEXT} meta priority set {ISOLATED_FOREIGN} accept
         iifgroup {ISOLATED_GROUP} meta priority set {ISOLATED}
         # The broadcasts of VMs on other nodes.
         iifname "{port}" ether daddr & 01:00:00:00:00:00 != 00:00:00:00:00:00 meta priority set {ISOLATED}
@@ -263,7 +279,7 @@ table inet {table} {{
     chain to_host {{
         type filter hook input priority filter; policy accept;
         iifname != "{bridge}" accept
-        meta priority != {ISOLATED} accept
+        meta priority != {{ {ISOLATED}, {ISOLATED_FOREIGN} }} accept
         ct state established,related accept
         ip daddr 255.255.255.255 udp dport 67 accept
         ip daddr {gateway} udp dport 67 accept
@@ -314,6 +330,10 @@ pub(crate) fn connection_rate(config: &Config, table_size: u32) -> String {
     set opening4 {{ type ipv4_addr; size 65536; flags dynamic, timeout; timeout 10s; }}
     set opening6 {{ type ipv6_addr; size 65536; flags dynamic, timeout; timeout 10s; }}
     {}
+    chain admitted_foreign {{
+        {over} drop
+        ct label set {FOREIGN_LABEL}
+    }}
 }}
 ",
         config.table,

@@ -1,19 +1,22 @@
 //! Finds the VMs that have more than their share of the host's connection table (NAT-09).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use godwit_control_plane::state::State;
-use godwit_network::{NatNetwork, exceeded_limit};
+use godwit_network::{ConnectionOwner, NatNetwork, exceeded_limit};
 use godwit_proto::id::GuestId;
 use godwit_raft::Replica;
 use tokio::task::spawn_blocking;
 
 use super::nat::addresses;
 
-/// The addresses of each limited VM.
-pub(super) type Limited = BTreeMap<GuestId, Vec<Ipv4Addr>>;
+/// Who gets no new connections.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub(super) struct Limited {
+    pub(super) vms: Vec<GuestId>,
+    pub(super) owners: BTreeSet<ConnectionOwner>,
+}
 
 /// Updates the firewall, which has `written` if that is known. Returns what it has now.
 pub(super) async fn update(
@@ -21,7 +24,7 @@ pub(super) async fn update(
     replica: &Replica,
     written: Option<&Limited>,
 ) -> Result<Limited, String> {
-    let mut limited = Limited::new();
+    let mut limited = Limited::default();
     if let Some(limit) = exceeded_limit() {
         let network = network.clone();
         let counts = spawn_blocking(move || network.connections()).await;
@@ -31,7 +34,7 @@ pub(super) async fn update(
         limited = replica.with_state(|state| above(state, &counts, limit));
     }
     if written != Some(&limited) {
-        let all = BTreeSet::from_iter(limited.values().flatten().copied());
+        let all = limited.owners.clone();
         let result = spawn_blocking(move || network.set_limited(&all)).await;
         result
             .map_err(|error| error.to_string())?
@@ -40,14 +43,25 @@ pub(super) async fn update(
     Ok(limited)
 }
 
-fn above(state: &State, counts: &BTreeMap<Ipv4Addr, u32>, limit: u32) -> Limited {
-    let each = state.guests().filter_map(|vm| {
-        let own = Vec::from_iter(addresses(state, vm).into_iter().map(|(_, address)| address));
-        (own.iter()
-            .filter_map(|address| counts.get(address))
+fn above(state: &State, counts: &BTreeMap<ConnectionOwner, u32>, limit: u32) -> Limited {
+    let is_above = |owners: &[ConnectionOwner]| {
+        owners
+            .iter()
+            .filter_map(|owner| counts.get(owner))
             .sum::<u32>()
-            > limit)
-            .then_some((vm.id, own))
-    });
-    each.collect()
+            > limit
+    };
+    let mut limited = Limited::default();
+    for vm in state.guests() {
+        let nics = addresses(state, vm).into_iter();
+        let nics = Vec::from_iter(nics.map(|(_, address)| ConnectionOwner::Nic(address)));
+        if is_above(&nics) {
+            limited.vms.push(vm.id);
+            limited.owners.extend(nics);
+        }
+    }
+    if is_above(&[ConnectionOwner::Foreign]) {
+        limited.owners.insert(ConnectionOwner::Foreign);
+    }
+    limited
 }

@@ -7,14 +7,17 @@ use std::sync::Mutex;
 use godwit_control_plane::health::Faults;
 use godwit_control_plane::state::State;
 use godwit_network::lan::{self, LanAddress};
-use godwit_network::{Impairment, NetworkError, Range};
+use godwit_network::{ConnectionOwner, Impairment, NetworkError, Range};
 use godwit_proto::cluster::{Fault, NetworkFault, VmNetworkFault};
 use godwit_proto::id::{GuestId, NodeId};
 
+use super::connection_limit::Limited;
 use crate::threads::locked;
 
 /// Leaves room for the other conditions of the node.
 const MAX_EXCLUDED: usize = godwit_proto::cluster::Condition::MAX / 2;
+const FOREIGN_CONNECTIONS: &str = "VMs cannot open connections from other addresses than their own, because those have a quarter of the \
+    host's connection table; look for a flood through a VM without anti-spoofing, or raise net.netfilter.nf_conntrack_max";
 const NO_NIC: &str = "the VM has no NIC on a NAT network that is not private";
 
 #[derive(Default)]
@@ -28,10 +31,12 @@ pub(crate) struct NatFaults {
 struct Found {
     impairments: Vec<Impairment>,
     ports: BTreeMap<GuestId, String>,
-    limited: Vec<GuestId>,
+    limited: Limited,
     unserved: BTreeMap<Ipv4Addr, String>,
     /// The MAC addresses of other machines that have a LAN address.
     conflicts: BTreeMap<Ipv4Addr, [u8; 6]>,
+    /// For a LAN address: a client that gets no replies.
+    unreachable_clients: BTreeMap<Ipv4Addr, Ipv4Addr>,
 }
 
 impl NatFaults {
@@ -40,7 +45,7 @@ impl NatFaults {
         locked(&self.found).impairments = impairments;
     }
 
-    pub(super) fn set_limited(&self, limited: Vec<GuestId>) {
+    pub(super) fn set_limited(&self, limited: Limited) {
         locked(&self.found).limited = limited;
     }
 
@@ -87,6 +92,10 @@ impl NatFaults {
         locked(&self.found).conflicts = conflicts;
     }
 
+    pub(super) fn set_unreachable_clients(&self, clients: BTreeMap<Ipv4Addr, Ipv4Addr>) {
+        locked(&self.found).unreachable_clients = clients;
+    }
+
     /// Why the bridge lacks a subnet.
     pub(super) fn why_down(&self, range: Range) -> Option<String> {
         let found = locked(&self.found);
@@ -102,7 +111,16 @@ impl NatFaults {
             return;
         }
         let found = locked(&self.found);
-        for one in &found.impairments {
+        let foreign = found
+            .limited
+            .owners
+            .get(&ConnectionOwner::Foreign)
+            .map(|_| Impairment {
+                range: None,
+                is_down: false,
+                text: FOREIGN_CONNECTIONS.into(),
+            });
+        for one in found.impairments.iter().chain(&foreign) {
             let kind = if one.is_down {
                 NetworkFault::NoBridge
             } else {
@@ -137,7 +155,7 @@ impl NatFaults {
         for (vm, text) in &found.ports {
             add(*vm, VmNetworkFault::Port, text.clone());
         }
-        for vm in &found.limited {
+        for vm in &found.limited.vms {
             let text = "new connections are dropped, because the VM has a quarter of the host's connection table; raise net.netfilter.nf_conntrack_max";
             add(*vm, VmNetworkFault::Connections, text.into());
         }
@@ -172,6 +190,12 @@ impl NatFaults {
                     VmNetworkFault::Address,
                     format!("address {address} does not work: {cause}"),
                 );
+            } else if let Some(client) = found.unreachable_clients.get(&address) {
+                let text = format!(
+                    "address {address} does not work for its client {client}, to which the host has no route through that LAN; \
+                     add one on each host, such as `ip route add {client} via ROUTER`"
+                );
+                add(vm.id, VmNetworkFault::Address, text);
             }
         }
     }

@@ -1,5 +1,5 @@
-//! Has the VMs on this node announce their LAN addresses, and notices other machines that use one, and addresses that are on
-//! no LAN of this host (NAT-05).
+//! Has the VMs on this node announce their LAN addresses, and notices other machines that use one, addresses that are on
+//! no LAN of this host (NAT-05), and clients that get no replies.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -45,9 +45,10 @@ pub(crate) async fn run(cluster: ClusterId, mesh: Arc<Forwarding>, nat: Arc<NatA
         let is_new = ages.values().any(|age| *age == 0);
         if here.is_empty() {
             nat.faults.set_conflicts(BTreeMap::new());
+            nat.faults.set_unreachable_clients(BTreeMap::new());
             continue;
         }
-        let addresses = Vec::from_iter(here.iter().map(|one| one.address));
+        let served = here.clone();
         here.retain(|one| {
             ages.get(&(one.address, one.mac))
                 .is_some_and(|age| *age < EAGER_ROUNDS || age.is_multiple_of(EAGER_ROUNDS))
@@ -59,7 +60,15 @@ pub(crate) async fn run(cluster: ClusterId, mesh: Arc<Forwarding>, nat: Arc<NatA
             {
                 tracing::debug!(%error, "cannot ask VMs to announce their LAN addresses");
             }
+            if round % CHECK_ROUNDS == 0 {
+                // An address that is not served has a condition of its own.
+                let clients = served
+                    .iter()
+                    .filter_map(|one| Some((one.address, lan::unreachable_client(one).ok()??)));
+                nat.faults.set_unreachable_clients(clients.collect());
+            }
             if round == 0 || is_new {
+                let addresses = Vec::from_iter(served.iter().map(|one| one.address));
                 nat.faults
                     .set_conflicts(lan::other_users(&config, &addresses));
             }

@@ -248,9 +248,7 @@ impl Nat {
         };
         match connection_limit::update(network, &self.replica, self.limited.as_ref()).await {
             Ok(limited) => {
-                self.presence
-                    .faults
-                    .set_limited(limited.keys().copied().collect());
+                self.presence.faults.set_limited(limited.clone());
                 self.limited = Some(limited);
             }
             Err(error) => self.tell(format!("cannot limit the connections of VMs: {error}")),

@@ -185,6 +185,9 @@ impl Policies {
         let (rules, outbound) = rules.unzip();
         Policy {
             is_nat: range.is_some(),
+            unenforced_address: range
+                .filter(|_| !net.filter.anti_spoofing)
+                .and_then(|range| godwit_network::address(range, net.mac)),
             separation: range
                 .and_then(|range| self.separation(range, net))
                 .map(Arc::new),

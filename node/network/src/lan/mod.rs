@@ -9,6 +9,7 @@
 //! The VM itself answers ARP, and the host only translates. So the rules that keep two copies of a VM from sending also keep
 //! two nodes from answering, and nothing has to happen at a handover.
 
+mod clients;
 mod probe;
 mod programs;
 
@@ -27,6 +28,7 @@ use crate::sysctl::Settings;
 use crate::table::fill;
 use crate::tap_filter::netlink::{self, Stage};
 use crate::{Config, Interfaces, NetworkError, Range};
+pub use clients::unreachable_client;
 pub use probe::{ask_to_announce, other_users};
 use programs::Attached;
 
@@ -241,7 +243,11 @@ fn attach(
         .ok_or("the NAT network is not up")?;
     let filter = || {
         let link = netlink::Link::open(&name)?;
-        let program = programs::to_vm(lan, host_mac(config.range.gateway()), bridge.index, pending);
+        let (gateway, clients) = (
+            host_mac(config.range.gateway()),
+            Map::new(clients::CAPACITY)?,
+        );
+        let program = programs::to_vm(lan, gateway, bridge.index, pending, &clients);
         link.add_qdisc()?;
         link.set_loaded(Stage::FROM_LAN, &load_classifier(&program)?)?;
         link.set_up().map(|()| link.index())

@@ -20,6 +20,9 @@ use crate::tap_filter::FROM_TAP;
 /// address as the client: the earliest time of the VM's next announcement.
 pub(super) type Pending = Map<8, 8>;
 
+/// By the address of a recent client: the time of its first packet.
+pub(super) type Clients = Map<4, 8>;
+
 /// The bytes of an ARP request for Ethernet and IPv4, from the EtherType to the operation (RFC 826).
 pub(super) const ARP_REQUEST: [u8; 10] = [8, 6, 0, 1, 8, 0, 6, 4, 0, 1];
 const ARP_REPLY: [u8; 10] = [8, 6, 0, 1, 8, 0, 6, 4, 0, 2];
@@ -71,6 +74,7 @@ pub(super) fn to_vm(
     gateway: [u8; 6],
     bridge: u32,
     pending: &Pending,
+    clients: &Clients,
 ) -> Vec<[u8; 8]> {
     let mut code = Assembler::classifier();
     let [drop, arp, deliver] = [(); 3].map(|()| code.label());
@@ -82,6 +86,8 @@ pub(super) fn to_vm(
     code.require_bytes(frame(DESTINATION), &outer, drop);
     // With the gateway's MAC address, it would pass for a VM or a node.
     reject_subnet(&mut code, frame(SOURCE), lan, drop);
+    // As the program's first map, the daemon can open it again.
+    record_client(&mut code, clients);
     code.put(frame(DESTINATION), &inner);
     code.write(Value(DESTINATION.into()), frame(DESTINATION), 4, drop);
     code.try_call(
@@ -127,6 +133,19 @@ pub(super) fn to_vm(
     code.exit();
     code.exit_at(drop, DROP);
     code.finish()
+}
+
+fn record_client(code: &mut Assembler, clients: &Clients) {
+    let (map, done) = (Operand::Map(clients.descriptor()), code.label());
+    code.call(LOOKUP, &[map, Pointer(frame(SOURCE))]);
+    code.jump_if(R0, Different, 0, done);
+    code.now_ms();
+    code.store(U64, VALUE, R0);
+    code.call(
+        UPDATE,
+        &[map, Pointer(frame(SOURCE)), Pointer(VALUE), Value(0)],
+    );
+    code.bind(done);
 }
 
 /// Corrects what TCP, UDP and ICMP errors have of the address, and continues at `done`.

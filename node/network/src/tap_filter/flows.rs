@@ -5,19 +5,21 @@ use std::os::fd::OwnedFd;
 use std::time::Duration;
 
 use godwit_system::ebpf::{Map, load_classifier};
-use rustix::time::{ClockId, clock_gettime};
 
 use super::netlink::{Link, Stage};
 use crate::assembler::Operand::{self, In, Pointer, Value};
-use crate::assembler::Size::{U16, U32, U64};
+use crate::assembler::Size::{U8, U16, U32, U64};
 use crate::assembler::Test::{Different, Equal, Less};
 use crate::assembler::helper::{LOOKUP, UPDATE};
-use crate::assembler::{Address, Assembler, CONTINUE, DROP, Label, R0, R1, Register, STACK};
+use crate::assembler::{
+    Address, Assembler, CONTINUE, DATA, DATA_END, DROP, Label, R0, R1, Register, STACK, now_ms,
+};
 
 /// The flows of a map, which then takes about 1.8 MB.
 const CAPACITY: u32 = 16_384;
 const TIMEOUT_MS: i32 = 120_000;
 
+const TCP: u8 = 6;
 const UDP: u8 = 17;
 const FRAGMENT: u8 = 44;
 const ENTRY: Register = Register(7);
@@ -95,12 +97,6 @@ impl Flows {
     }
 }
 
-/// The clock of the programs.
-fn now_ms() -> u64 {
-    let now = clock_gettime(ClockId::Monotonic);
-    now.tv_sec as u64 * 1000 + now.tv_nsec as u64 / 1_000_000
-}
-
 /// The program that records flows, and the one that drops all but their replies. The map lives as long as they do.
 pub(super) fn load() -> io::Result<[OwnedFd; 2]> {
     let flows = Map::<40, 8>::lru(CAPACITY)?;
@@ -111,6 +107,7 @@ pub(super) fn load() -> io::Result<[OwnedFd; 2]> {
 fn record(map: Operand) -> Vec<[u8; 8]> {
     let mut code = Assembler::classifier();
     let [done, is_new] = [(); 2].map(|()| code.label());
+    skip_tcp(&mut code, done);
     read_key(&mut code, false, done);
     code.now_ms();
     code.add(R0, TIMEOUT_MS);
@@ -142,6 +139,19 @@ fn gate(map: Operand) -> Vec<[u8; 8]> {
     code.exit_at(pass, CONTINUE);
     code.exit_at(drop, DROP);
     code.finish()
+}
+
+/// Continues at `tcp` for most frames with TCP over IPv4, without the cost of a copy.
+fn skip_tcp(code: &mut Assembler, tcp: Label) {
+    let (other, start) = (code.label(), Register(2));
+    code.load(U32, start, DATA);
+    code.load(U32, R0, DATA_END);
+    code.set(R1, Pointer((start, 24)));
+    code.compare(R0, Less, R1, other);
+    code.require_bytes((start, 12), &[0x08, 0x00], other);
+    code.load(U8, R0, (start, 23));
+    code.jump_if(R0, Equal, TCP.into(), tcp);
+    code.bind(other);
 }
 
 /// Fills in the key, or continues at `other` if the frame has no UDP header in a layout that the rules know (FWL-06).

@@ -8,6 +8,7 @@ mod bpf;
 mod broadcasts;
 mod exempt;
 mod flows;
+mod foreign_sources;
 mod groups;
 pub(crate) mod netlink;
 mod networks;

@@ -57,6 +57,7 @@ impl Stage {
     pub(super) const DESTINATIONS: Self = Self(Self::FROM_VM, 2);
     pub(super) const TAG: Self = Self(Self::FROM_VM, 3);
     pub(super) const BROADCASTS: Self = Self(Self::FROM_VM, 5);
+    pub(super) const FOREIGN_SOURCES: Self = Self(Self::FROM_VM, 6);
     /// Accepts replies before they are recorded as flows. It would bypass outbound rules.
     pub(super) const UNRECORDED: Self = Self(Self::FROM_VM, 8);
     pub(super) const UNTAG: Self = Self(Self::TO_VM, 11);
@@ -138,7 +139,7 @@ impl Link {
     }
 
     /// The ID of the eBPF program of `stage`, if it has one.
-    pub(super) fn loaded(&self, stage: Stage) -> io::Result<Option<u32>> {
+    pub(crate) fn loaded(&self, stage: Stage) -> io::Result<Option<u32>> {
         use crate::tunnel::netlink::{request, value, values};
         let fields = self.filter_fields(stage, 1).map(u32::to_ne_bytes);
         let filters = match request(None, RTM_GETTFILTER, 0, fields.as_flattened()) {

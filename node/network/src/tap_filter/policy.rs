@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use godwit_system::ebpf::load_classifier;
@@ -10,13 +11,15 @@ use super::bpf::{self, ACCEPT, CONTINUE, Condition, Instruction};
 use super::groups::{self, BUDGET, MAX_PROGRAMS, Part, Rules};
 use super::netlink::{Link, RuleStages, Stage};
 use super::projects::{self, End, Subnet};
-use super::{Separation, broadcasts, exempt, flows, vlan};
+use super::{Separation, broadcasts, exempt, flows, foreign_sources, vlan};
 
 /// What a NIC may exchange with others. The default restricts nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Policy {
     /// Whether it is on a NAT network.
     pub is_nat: bool,
+    /// Its address there, if it may also send from others.
+    pub unenforced_address: Option<Ipv4Addr>,
     /// Its separation from other NAT networks, if there are any.
     pub separation: Option<Arc<Separation>>,
     /// Its isolation from other projects on a NAT network.
@@ -91,6 +94,19 @@ impl Policy {
                 .and_then(|()| link.set_loaded(Stage::BROADCASTS, &broadcasts::load()?));
             if let Err(error) = limited {
                 tracing::warn!(%error, tap, "cannot limit a VM's broadcasts, which needs Linux 5.8 with sch_ingress and cls_bpf");
+            }
+        }
+        if self.unenforced_address != old.and_then(|old| old.unenforced_address) {
+            let tagged = link
+                .add_qdisc()
+                .and_then(|()| match self.unenforced_address {
+                    Some(own) => {
+                        link.set_loaded(Stage::FOREIGN_SOURCES, &foreign_sources::load(own)?)
+                    }
+                    None => link.set(Stage::FOREIGN_SOURCES, &[]),
+                });
+            if let Err(error) = tagged {
+                tracing::warn!(%error, tap, "cannot limit a VM's connections from other addresses, which needs sch_ingress and cls_bpf");
             }
         }
         if self.restricts() {

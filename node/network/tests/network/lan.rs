@@ -5,15 +5,19 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use godwit_network::lan::{self, LanAddress};
-use godwit_network::tap_filter::Policy;
-use godwit_network::{Range, mac};
+use godwit_network::tap_filter::{Policy, isolate_from_host};
+use godwit_network::{ConnectionOwner, Range, mac};
 use godwit_testkit::until;
 
 use crate::firewall::check;
 use crate::guests::{is_blocked, is_silent, receive, tell, told};
-use crate::world::{GUEST, HOST, OUTSIDE, World, guest_address, publish, served};
+use crate::world::{GUEST, HOST, OUTSIDE, STRANGER, World, guest_address, publish, served};
 
 const ADDRESS: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 50);
+
+fn nic() -> ConnectionOwner {
+    ConnectionOwner::Nic(guest_address())
+}
 
 fn lan_address(address: Ipv4Addr) -> LanAddress {
     LanAddress {
@@ -181,16 +185,10 @@ fn connections_count_in_both_directions_and_a_limited_vm_gets_no_new_ones() {
     ];
     let connect = || ways.map(|(from, to)| told(from, to).unwrap());
     connect();
-    assert_eq!(
-        host.run(|| network.connections().unwrap())[&guest_address()],
-        2
-    );
-    host.run(|| network.set_limited(&[guest_address()].into()).unwrap());
+    assert_eq!(host.run(|| network.connections().unwrap())[&nic()], 2);
+    host.run(|| network.set_limited(&[nic()].into()).unwrap());
     assert_eq!(ways.map(|(from, to)| is_blocked(from, to)), [true; 2]);
-    assert_eq!(
-        host.run(|| network.connections().unwrap())[&guest_address()],
-        2
-    );
+    assert_eq!(host.run(|| network.connections().unwrap())[&nic()], 2);
     host.run(|| network.set_limited(&[].into()).unwrap());
     connect();
 }
@@ -220,7 +218,7 @@ fn a_burst_of_connections_is_cut_off_and_a_stream_without_replies_is_not() {
     sender.send_to(b"x", (OUTSIDE, 999)).unwrap();
     receive(&sink).unwrap();
     assert_eq!(
-        world.host.run(|| network.connections().unwrap())[&guest_address()],
+        world.host.run(|| network.connections().unwrap())[&nic()],
         50
     );
 }
@@ -239,4 +237,109 @@ fn an_address_on_a_lan_without_the_default_route_gets_a_warning() {
             .unwrap()
             .contains("uses eth0, not lan")
     );
+}
+
+#[test]
+fn connections_from_other_addresses_than_a_vms_own_share_one_limit() {
+    let Some(world) = World::new() else { return };
+    let (network, _servers, _runtime) = world.open();
+    world.configure_guest();
+    let (host, guest) = (&world.host, &world.guest);
+    let policy = Policy {
+        is_nat: true,
+        unenforced_address: Some(guest_address()),
+        ..Policy::default()
+    };
+    host.run(|| policy.apply("tap0", mac(GUEST), None).unwrap());
+    host.sh("for one in all godwit0; do echo 0 >/proc/sys/net/ipv4/conf/$one/rp_filter; done");
+    let sources = [guest_address(), STRANGER, [172, 16, 0, 1].into()];
+    guest.sh(&format!(
+        "for one in {} {}; do ip address add $one/32 dev eth0; done",
+        sources[1], sources[2]
+    ));
+    let senders = sources.map(|source| guest.run(|| UdpSocket::bind((source, 0)).unwrap()));
+    let sink = world
+        .outside
+        .run(|| UdpSocket::bind("0.0.0.0:999").unwrap());
+    let open_all = |port: u16| {
+        for sender in &senders {
+            sender.send_to(b"x", (OUTSIDE, port)).unwrap();
+        }
+        // Packets stay in order.
+        senders[0].send_to(b"x", (OUTSIDE, 999)).unwrap();
+        receive(&sink).unwrap();
+        let counts = host.run(|| network.connections().unwrap());
+        [
+            nic(),
+            ConnectionOwner::Foreign,
+            ConnectionOwner::Nic(STRANGER),
+        ]
+        .map(|owner| counts.get(&owner).copied().unwrap_or(0))
+    };
+    assert_eq!(open_all(1000), [2, 2, 0]);
+
+    // Host isolation tags the same packets.
+    host.run(|| isolate_from_host("tap0").unwrap());
+    assert_eq!(open_all(1001), [3, 4, 0]);
+    let service = host.run(|| UdpSocket::bind("0.0.0.0:998").unwrap());
+    senders[1].send_to(b"x", (HOST, 998)).unwrap();
+    assert!(is_silent(&service));
+
+    host.run(|| {
+        network
+            .set_limited(&[ConnectionOwner::Foreign].into())
+            .unwrap()
+    });
+    assert_eq!(open_all(1002), [4, 4, 0]);
+}
+
+#[test]
+fn a_client_whose_replies_are_routed_elsewhere_is_reported_until_it_has_a_route() {
+    let Some(world) = World::new() else { return };
+    let _network = world.open();
+    world.configure_guest();
+    serve(&world);
+    let routed = Ipv4Addr::new(192, 0, 2, 7);
+    world.outside.sh(&format!(
+        "ip address add {routed}/32 dev lo; ip link set lo up"
+    ));
+    let server = world.guest.run(|| UdpSocket::bind("0.0.0.0:7").unwrap());
+    let reported = || {
+        world
+            .host
+            .run(|| lan::unreachable_client(&lan_address(ADDRESS)).unwrap())
+    };
+    let exchange = |source: Ipv4Addr| {
+        let client = world.outside.run(|| UdpSocket::bind((source, 0)).unwrap());
+        client.send_to(b"x", (ADDRESS, 7)).unwrap();
+        server.send_to(b"y", receive(&server).unwrap().1).unwrap();
+        client
+    };
+    for (routes, works) in [
+        ("ip route del default".into(), false),
+        (format!("ip route add {routed} via {OUTSIDE}"), true),
+        (
+            format!("ip link add wan up type veth; ip route replace {routed} dev wan"),
+            false,
+        ),
+        (format!("ip route replace {routed} via {OUTSIDE}"), true),
+    ] {
+        world.host.sh(&routes);
+        assert!(receive(&exchange(OUTSIDE)).is_some());
+        let client = exchange(routed);
+        assert!(
+            if works {
+                receive(&client).is_some()
+            } else {
+                is_silent(&client)
+            },
+            "{routes}"
+        );
+        // Also after the client has given up.
+        assert_eq!(
+            [reported(), reported()],
+            [(!works).then_some(routed); 2],
+            "{routes}"
+        );
+    }
 }
