@@ -148,8 +148,13 @@ impl<'a> Applier<'a> {
             let change = &plan.changes[task.change];
             if let Err(error) = executor.apply(change, task.step) {
                 let total = plan.changes.len();
+                let part = if task.step > 0 {
+                    ", and part of the next"
+                } else {
+                    ""
+                };
                 self.say(&format!(
-                    "applied {done} of {total} changes; run the command again to continue"
+                    "applied {done} of {total} changes{part}; run the command again to continue"
                 ));
                 return Err(error);
             }
