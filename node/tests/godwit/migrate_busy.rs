@@ -4,7 +4,7 @@
 use std::net::UdpSocket;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use godwit_testkit::{Load, claim, until};
 
@@ -116,4 +116,40 @@ fn disk_network_and_memory_are_right_while_memory_follows() {
         assert_disk_intact(&mut guest);
         assert_healthy(&mut guest);
     }
+}
+
+#[test]
+fn datagrams_that_reach_a_paused_guest_are_answered_from_the_target() {
+    const PAUSE: Duration = Duration::from_secs(1);
+    claim(Load::VM);
+    if !in_own_namespaces() {
+        return;
+    }
+    make_bridge_with_taps("");
+    let dir = &*temp_dir();
+    let options = format!("--chaos --memory 32M --net tap=gwa,mac={MAC}");
+    let _source = launch(dir, "0.sock", &options, "every=50 net=ip:10.66.0.2/24");
+    // The longest round trip so far, in milliseconds. Each datagram has its own time, and none is repeated.
+    let longest = Arc::new(AtomicU64::new(0));
+    let shared = longest.clone();
+    let _client = Background::start(move |is_over| {
+        let (socket, start) = (UdpSocket::bind("10.66.0.1:0").unwrap(), Instant::now());
+        socket.set_read_timeout(Some(PAUSE / 50)).unwrap();
+        let (now, mut sent) = (|| start.elapsed().as_millis() as u64, [0; 8]);
+        while !is_over.load(Ordering::SeqCst) {
+            let _ = socket.send_to(&now().to_le_bytes(), "10.66.0.2:7");
+            while socket.recv(&mut sent).is_ok() {
+                shared.fetch_max(1 + now() - u64::from_le_bytes(sent), Ordering::SeqCst);
+            }
+        }
+    });
+    until("the guest answers", || {
+        longest.swap(0, Ordering::SeqCst) > 0
+    });
+    longest.store(0, Ordering::SeqCst);
+    let delay = format!("--inject source:save-state=delay:{}ms", PAUSE.as_millis());
+    let _target = move_on(dir, 0, "--net net0=gwb", &delay);
+    until("a datagram from the pause is answered", || {
+        Duration::from_millis(longest.load(Ordering::SeqCst)) > PAUSE / 2
+    });
 }
