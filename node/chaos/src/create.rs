@@ -109,6 +109,9 @@ impl Workload {
         let net = match how.net {
             Net::Lan if self.has_lan => Net::Lan,
             Net::Address if self.has_lan && self.with_nics => Net::Address,
+            Net::Filtered if self.has_lan && self.with_nics => {
+                echo::add_security_group(&target.api(), &mut guest).map(|()| Net::Filtered)?
+            }
             Net::Private if self.with_nics => {
                 echo::create_private(&target.api()).map(|()| Net::Private)?
             }
@@ -193,7 +196,7 @@ impl Workload {
             }
         }
         self.canaries.name(&created?.id, vm);
-        if net == Net::Address {
+        if matches!(net, Net::Address | Net::Filtered) {
             echo::set_address(&target.api(), vm, self.creations)?;
         }
         self.start(target, vm)

@@ -1,5 +1,6 @@
 //! Checks that canaries echo UDP on the NAT network: from their own node, and through the cluster from the others.
-//! Those on the LAN must echo to the outside host, from one node, and those on a private network to no other network.
+//! Those on the LAN must echo to the outside host, from one node, unless a security group forbids it.
+//! Those on a private network must echo to no other network.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -8,7 +9,9 @@ use std::time::Duration;
 
 use godwit_client::Client;
 use godwit_lab::{LAN, LAN_PREFIX, Lab};
-use godwit_proto::api::{Guest, GuestState, Network, NewNetwork, NewNetworkCard, Node};
+use godwit_proto::api::{
+    CreateGuest, CreateSecurityGroup, Guest, GuestState, Network, NewNetwork, NewNetworkCard, Node,
+};
 use godwit_proto::cluster;
 use godwit_proto::codes::ErrorCode;
 use godwit_proto::settings::Values;
@@ -24,6 +27,8 @@ const NAT_GATEWAY: Ipv4Addr = Ipv4Addr::new(NAT_PREFIX[0], NAT_PREFIX[1], 0, 1);
 const ANY: Ipv4Addr = Ipv4Addr::UNSPECIFIED;
 const PRIVATE: &str = "private";
 const PRIVATE_PREFIX: [u8; 2] = [10, 90];
+/// The label of the canaries that have a security group.
+const FILTERED: &str = "filtered";
 pub(crate) const ECHO_PORT: u16 = 7;
 const REPLY_TIMEOUT: Duration = Duration::from_millis(200);
 
@@ -33,7 +38,7 @@ pub(crate) fn nic(number: usize, net: Net) -> (NewNetworkCard, String) {
     let (network, prefix) = match net {
         Net::Lan => (LAN, LAN_PREFIX),
         Net::Private => (PRIVATE, PRIVATE_PREFIX),
-        Net::Nat | Net::Address => (NETWORK, NAT_PREFIX),
+        Net::Nat | Net::Address | Net::Filtered => (NETWORK, NAT_PREFIX),
     };
     let address = address(prefix, number);
     let [.., high, low] = address.octets();
@@ -83,6 +88,20 @@ pub(crate) fn create_private(api: &Client) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Lets only the nodes reach a new canary, and only its replies out.
+pub(crate) fn add_security_group(api: &Client, vm: &mut CreateGuest) -> Result<(), Failure> {
+    let request = CreateSecurityGroup {
+        name: vm.name.clone(),
+        guests: [(FILTERED.into(), "yes".into())].into(),
+        rules: vec![format!("udp:{ECHO_PORT},from=nodes"), "any,to=none".into()],
+    };
+    vm.labels.extend(request.guests.clone());
+    match api.create(&request).wait() {
+        Err(error) if !error.is_rejected_with(ErrorCode::AlreadyExists) => Err(error.into()),
+        _ => Ok(()),
+    }
+}
+
 /// Gives canary number `number` its LAN address.
 pub(crate) fn set_address(api: &Client, vm: &str, number: usize) -> Result<(), Failure> {
     let values = serde_json::json!({ "address": address(LAN_PREFIX, number) });
@@ -92,8 +111,12 @@ pub(crate) fn set_address(api: &Client, vm: &str, number: usize) -> Result<(), F
     Ok(())
 }
 
-/// The address of a canary on the LAN.
+/// The address at which the outside host must reach a canary.
 pub(crate) fn lan_address(vm: &Guest) -> Option<Ipv4Addr> {
+    any_lan_address(vm).filter(|_| !vm.labels.contains_key(FILTERED))
+}
+
+fn any_lan_address(vm: &Guest) -> Option<Ipv4Addr> {
     if let Some(address) = serde_json::to_value(&vm.settings).ok()?["address"].as_str() {
         return address.parse().ok();
     }
@@ -153,10 +176,19 @@ pub(crate) fn check(
         }
     }
     for vm in vms.iter().filter(|vm| vm.state == GuestState::Running) {
-        let Some(address) = lan_address(vm) else {
+        let Some(address) = any_lan_address(vm) else {
             continue;
         };
         let ask = || lab.in_outside_network(|| echo(ANY, address, &vm.id));
+        if vm.labels.contains_key(FILTERED) {
+            require(ask().is_err(), || {
+                format!(
+                    "VM {} responds to the LAN despite its security group",
+                    vm.name
+                )
+            })?;
+            continue;
+        }
         let is_repeated = || {
             // The switch then sends the request to all nodes.
             lab.flush_lan()?;

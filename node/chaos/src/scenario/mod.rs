@@ -286,14 +286,16 @@ pub(crate) enum Net {
     Lan,
     /// The NAT network, with an address of the LAN.
     Address,
+    /// The same, with a security group that admits only the nodes, and lets only replies out.
+    Filtered,
     /// A private NAT network.
     Private,
 }
 
 impl Net {
-    /// Whether a client outside the cluster reaches the canary.
+    /// Whether a client outside the cluster sends to the canary.
     pub(crate) const fn needs_lan(self) -> bool {
-        matches!(self, Self::Lan | Self::Address)
+        matches!(self, Self::Lan | Self::Address | Self::Filtered)
     }
 }
 

@@ -468,6 +468,7 @@ impl Known<'_> {
                     ("nat", Net::Nat),
                     ("lan", Net::Lan),
                     ("address", Net::Address),
+                    ("filtered", Net::Filtered),
                     ("private", Net::Private),
                 ];
                 let policies = [("never", false), ("restart", true)];
