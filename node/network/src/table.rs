@@ -128,7 +128,7 @@ table inet {table} {{
         ct status & confirmed == 0 jump admitted_from
     }}
     chain admitted_from {{
-        ip saddr 0.0.0.0 return
+        ip saddr 0.0.0.0 udp sport 68 udp dport 67 return
         meta priority {{ {FOREIGN_TEXT}, {ISOLATED_FOREIGN} }} goto admitted_foreign
         iifname "{bridge}" ip saddr != {range} goto admitted_foreign
         iifname "{bridge}" ip6 saddr != {range6} goto admitted_foreign

@@ -6,7 +6,7 @@ use std::sync::Mutex;
 
 use godwit_control_plane::health::Faults;
 use godwit_control_plane::state::State;
-use godwit_network::lan::{self, LanAddress};
+use godwit_network::lan::{self, LanAddress, UnreachableClient};
 use godwit_network::{ConnectionOwner, Impairment, NetworkError, Range};
 use godwit_proto::cluster::{Fault, NetworkFault, VmNetworkFault};
 use godwit_proto::id::{GuestId, NodeId};
@@ -16,8 +16,6 @@ use crate::threads::locked;
 
 /// Leaves room for the other conditions of the node.
 const MAX_EXCLUDED: usize = godwit_proto::cluster::Condition::MAX / 2;
-const FOREIGN_CONNECTIONS: &str = "VMs cannot open connections from other addresses than their own, because those have a quarter of the \
-    host's connection table; look for a flood through a VM without anti-spoofing, or raise net.netfilter.nf_conntrack_max";
 const NO_NIC: &str = "the VM has no NIC on a NAT network that is not private";
 
 #[derive(Default)]
@@ -36,7 +34,7 @@ struct Found {
     /// The MAC addresses of other machines that have a LAN address.
     conflicts: BTreeMap<Ipv4Addr, [u8; 6]>,
     /// For a LAN address: a client that gets no replies.
-    unreachable_clients: BTreeMap<Ipv4Addr, Ipv4Addr>,
+    unreachable_clients: BTreeMap<Ipv4Addr, UnreachableClient>,
 }
 
 impl NatFaults {
@@ -92,7 +90,7 @@ impl NatFaults {
         locked(&self.found).conflicts = conflicts;
     }
 
-    pub(super) fn set_unreachable_clients(&self, clients: BTreeMap<Ipv4Addr, Ipv4Addr>) {
+    pub(super) fn set_unreachable_clients(&self, clients: BTreeMap<Ipv4Addr, UnreachableClient>) {
         locked(&self.found).unreachable_clients = clients;
     }
 
@@ -118,7 +116,7 @@ impl NatFaults {
             .map(|_| Impairment {
                 range: None,
                 is_down: false,
-                text: FOREIGN_CONNECTIONS.into(),
+                text: foreign_connections(state, me),
             });
         for one in found.impairments.iter().chain(&foreign) {
             let kind = if one.is_down {
@@ -190,13 +188,32 @@ impl NatFaults {
                     VmNetworkFault::Address,
                     format!("address {address} does not work: {cause}"),
                 );
-            } else if let Some(client) = found.unreachable_clients.get(&address) {
+            } else if let Some(UnreachableClient {
+                address: client,
+                uplink,
+            }) = found.unreachable_clients.get(&address)
+            {
                 let text = format!(
-                    "address {address} does not work for its client {client}, to which the host has no route through that LAN; \
-                     add one on each host, such as `ip route add {client} via ROUTER`"
+                    "address {address} does not work for its client {client}, to which the host has no route through {uplink}; \
+                     add one on each host, such as `ip route add {client} via ROUTER dev {uplink}`, with that LAN's router"
                 );
                 add(vm.id, VmNetworkFault::Address, text);
             }
         }
     }
+}
+
+fn foreign_connections(state: &State, me: NodeId) -> String {
+    let suspects = state.guests_on(me).filter(|vm| {
+        vm.template
+            .networks
+            .iter()
+            .any(|nic| !nic.filter.anti_spoofing)
+    });
+    let names = Vec::from_iter(suspects.take(3).map(|vm| vm.meta.name.as_str())).join(", ");
+    let examples = if names.is_empty() { "" } else { ", such as " };
+    format!(
+        "new connections from addresses that no NIC owns are dropped, because they have a quarter of the host's connection table; \
+         raise net.netfilter.nf_conntrack_max, or stop the flood through a VM without anti-spoofing{examples}{names}"
+    )
 }

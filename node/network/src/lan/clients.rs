@@ -16,6 +16,8 @@ use crate::tunnel::netlink::{request, value};
 pub(super) const CAPACITY: u32 = 256;
 /// How long a client is reported after it has given up.
 const RETENTION_MS: u64 = 600_000;
+/// A client tries again within this range of times. Anything else may be a stray packet.
+const RETRY_MS: std::ops::Range<u64> = 500..30_000;
 
 // `linux/rtnetlink.h`
 const RTM_GETROUTE: u16 = 26;
@@ -26,31 +28,59 @@ const RTA_OIF: u16 = 4;
 const RTN_UNICAST: u8 = 1;
 const ROUTE_HEADER_BYTES: usize = 12;
 
-/// A recent client of a served address that gets no replies. It forgets the others.
+/// A client that gets no replies.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct UnreachableClient {
+    /// Its address.
+    pub address: Ipv4Addr,
+    /// The host's interface on the LAN, through which it needs a route.
+    pub uplink: String,
+}
+
+/// A recent client of a served address that has no route through its LAN. It forgets those that have one.
 ///
 /// # Errors
 /// The address is not served, or this process lacks `CAP_SYS_ADMIN`.
-pub fn unreachable_client(lan: &LanAddress) -> io::Result<Option<Ipv4Addr>> {
+pub fn unreachable_client(lan: &LanAddress) -> io::Result<Option<UnreachableClient>> {
     let program = Link::open(&name(lan.address))?.loaded(Stage::FROM_LAN)?;
     let clients = Clients::of_program(program.ok_or(io::ErrorKind::NotFound)?)?;
-    let bridge = Link::open(crate::BRIDGE)?.index();
-    let interface_to = |destination| forwarding_interface(bridge, lan.guest, destination);
-    let uplink = interface_to(lan.address)?;
+    let bridge = Link::open(crate::BRIDGE)?;
+    let interface_to = |destination| forwarding_interface(bridge.index(), lan.guest, destination);
+    let uplink = interface_to(lan.address)?.ok_or(io::ErrorKind::NotFound)?;
+    let lacks_route = |client: Ipv4Addr| match interface_to(client) {
+        Ok(used) => used.is_some_and(|used| used != uplink),
+        // The last two are for `prohibit` and `blackhole`.
+        Err(error) => matches!(
+            Errno::from_io_error(&error),
+            Some(Errno::NETUNREACH | Errno::HOSTUNREACH | Errno::ACCESS | Errno::INVAL)
+        ),
+    };
     let mut unreachable = Vec::new();
-    for (client, first_seen) in clients.entries(CAPACITY)? {
-        let is_unreachable = match interface_to(client.into()) {
-            Ok(used) => used.is_some() && used != uplink,
-            Err(error) => matches!(
-                Errno::from_io_error(&error),
-                Some(Errno::NETUNREACH | Errno::HOSTUNREACH)
-            ),
-        };
-        if !is_unreachable || now_ms() > u64::from_ne_bytes(first_seen) + RETENTION_MS {
-            clients.remove(&client)?;
+    for (key, times) in clients.entries(CAPACITY)? {
+        let (client, times) = (Ipv4Addr::from(key), times.as_chunks().0);
+        let [first, last] = [times[0], times[1]].map(u64::from_ne_bytes);
+        let has_retried = last.saturating_sub(first) >= RETRY_MS.start;
+        let end = last
+            + if has_retried {
+                RETENTION_MS
+            } else {
+                RETRY_MS.end
+            };
+        if now_ms() > end || !is_routable(client) || !lacks_route(client) {
+            clients.remove(&key)?;
+        } else if has_retried {
+            unreachable.push(client);
         }
-        unreachable.extend(is_unreachable.then_some(Ipv4Addr::from(client)));
     }
-    Ok(unreachable.into_iter().min())
+    let Some(address) = unreachable.into_iter().min() else {
+        return Ok(None);
+    };
+    let uplink = bridge.name_of(uplink)?;
+    Ok(Some(UnreachableClient { address, uplink }))
+}
+
+fn is_routable(client: Ipv4Addr) -> bool {
+    !client.is_link_local() && !matches!(client.octets()[0], 0 | 127 | 224..)
 }
 
 /// Where the host forwards a VM's packet, with its routing rules. `None` if the destination is no other machine.

@@ -28,7 +28,7 @@ use crate::sysctl::Settings;
 use crate::table::fill;
 use crate::tap_filter::netlink::{self, Stage};
 use crate::{Config, Interfaces, NetworkError, Range};
-pub use clients::unreachable_client;
+pub use clients::{UnreachableClient, unreachable_client};
 pub use probe::{ask_to_announce, other_users};
 use programs::Attached;
 

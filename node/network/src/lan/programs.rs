@@ -20,8 +20,8 @@ use crate::tap_filter::FROM_TAP;
 /// address as the client: the earliest time of the VM's next announcement.
 pub(super) type Pending = Map<8, 8>;
 
-/// By the address of a recent client: the time of its first packet.
-pub(super) type Clients = Map<4, 8>;
+/// By the address of a recent client: the times of its first and its last packet.
+pub(super) type Clients = Map<4, 16>;
 
 /// The bytes of an ARP request for Ethernet and IPv4, from the EtherType to the operation (RFC 826).
 pub(super) const ARP_REQUEST: [u8; 10] = [8, 6, 0, 1, 8, 0, 6, 4, 0, 1];
@@ -136,15 +136,18 @@ pub(super) fn to_vm(
 }
 
 fn record_client(code: &mut Assembler, clients: &Clients) {
-    let (map, done) = (Operand::Map(clients.descriptor()), code.label());
-    code.call(LOOKUP, &[map, Pointer(frame(SOURCE))]);
-    code.jump_if(R0, Different, 0, done);
+    let (map, key) = (Operand::Map(clients.descriptor()), Pointer(frame(SOURCE)));
+    let [is_new, done] = [(); 2].map(|()| code.label());
     code.now_ms();
-    code.store(U64, VALUE, R0);
-    code.call(
-        UPDATE,
-        &[map, Pointer(frame(SOURCE)), Pointer(VALUE), Value(0)],
-    );
+    code.store(U64, scratch(0), R0);
+    code.store(U64, scratch(8), R0);
+    code.call(LOOKUP, &[map, key]);
+    code.jump_if(R0, Equal, 0, is_new);
+    code.load(U64, R1, scratch(8));
+    code.store(U64, (R0, 8), R1);
+    code.jump(done);
+    code.bind(is_new);
+    code.call(UPDATE, &[map, key, Pointer(scratch(0)), Value(0)]);
     code.bind(done);
 }
 

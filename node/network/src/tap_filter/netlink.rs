@@ -5,7 +5,7 @@ use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 
 use rustix::io::Errno;
-use rustix::net::netdevice::name_to_index;
+use rustix::net::netdevice::{index_to_name, name_to_index};
 use rustix::net::{
     AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recv, send, socket_with,
 };
@@ -127,6 +127,11 @@ impl Link {
 
     pub(crate) const fn index(&self) -> u32 {
         self.index
+    }
+
+    /// The name of another interface in the same namespace.
+    pub(crate) fn name_of(&self, index: u32) -> io::Result<String> {
+        Ok(index_to_name(&self.socket, index)?)
     }
 
     pub(crate) fn set_up(&self) -> io::Result<()> {

@@ -299,22 +299,26 @@ fn a_client_whose_replies_are_routed_elsewhere_is_reported_until_it_has_a_route(
     let _network = world.open();
     world.configure_guest();
     serve(&world);
-    let routed = Ipv4Addr::new(192, 0, 2, 7);
+    let [routed, link_local, stray] =
+        [[192, 0, 2, 7], [169, 254, 7, 7], [192, 0, 2, 1]].map(Ipv4Addr::from);
     world.outside.sh(&format!(
-        "ip address add {routed}/32 dev lo; ip link set lo up"
+        "for one in {routed} {link_local} {stray}; do ip address add $one/32 dev lo; done; ip link set lo up"
     ));
     let server = world.guest.run(|| UdpSocket::bind("0.0.0.0:7").unwrap());
     let reported = || {
-        world
+        let found = world
             .host
-            .run(|| lan::unreachable_client(&lan_address(ADDRESS)).unwrap())
+            .run(|| lan::unreachable_client(&lan_address(ADDRESS)).unwrap());
+        found.map(|client| (client.address, client.uplink))
     };
     let exchange = |source: Ipv4Addr| {
         let client = world.outside.run(|| UdpSocket::bind((source, 0)).unwrap());
-        client.send_to(b"x", (ADDRESS, 7)).unwrap();
+        client.connect((ADDRESS, 7)).unwrap();
+        client.send(b"x").unwrap();
         server.send_to(b"y", receive(&server).unwrap().1).unwrap();
         client
     };
+    exchange(stray);
     for (routes, works) in [
         ("ip route del default".into(), false),
         (format!("ip route add {routed} via {OUTSIDE}"), true),
@@ -322,23 +326,24 @@ fn a_client_whose_replies_are_routed_elsewhere_is_reported_until_it_has_a_route(
             format!("ip link add wan up type veth; ip route replace {routed} dev wan"),
             false,
         ),
+        (format!("ip route replace blackhole {routed}"), false),
         (format!("ip route replace {routed} via {OUTSIDE}"), true),
     ] {
         world.host.sh(&routes);
         assert!(receive(&exchange(OUTSIDE)).is_some());
-        let client = exchange(routed);
-        assert!(
-            if works {
-                receive(&client).is_some()
-            } else {
-                is_silent(&client)
-            },
-            "{routes}"
-        );
+        if works {
+            assert!(receive(&exchange(routed)).is_some(), "{routes}");
+        } else {
+            until("the client is reported", || {
+                exchange(link_local);
+                assert!(is_silent(&exchange(routed)), "{routes}");
+                reported()
+            });
+        }
         // Also after the client has given up.
         assert_eq!(
-            [reported(), reported()],
-            [(!works).then_some(routed); 2],
+            reported(),
+            (!works).then(|| (routed, "eth0".into())),
             "{routes}"
         );
     }
