@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Coverage {
     /// The time of the first sample that it was ever given.
-    first: u64,
+    pub(super) first: u64,
     /// It has lost no sample after this time.
     intact_since: u64,
     /// Whether its node was away since the last merge. Then it cannot make up for the loss of another copy.

@@ -1,4 +1,4 @@
-//! Whether a keeper that has not responded could add to what the others have (HIS-02).
+//! Whether a node that has not responded could add to what the others have (HIS-02).
 //!
 //! A keeper that was cut off or had a hanging disk does not know what it has missed. So only the samples themselves show that its
 //! copy is complete.
@@ -12,7 +12,7 @@ use godwit_proto::peer::{HistoryPoint, HistoryQuery, SeriesId};
 use super::keepers::{COPIES, Keepers, created};
 
 /// For a VM's start, and for the samples that have not been sent yet.
-const TOLERANCE_SECONDS: u64 = 60;
+pub(super) const TOLERANCE_SECONDS: u64 = 60;
 
 /// The points of each series, by their ends.
 pub(super) type Points = BTreeMap<SeriesId, BTreeMap<u64, HistoryPoint>>;
@@ -25,25 +25,29 @@ pub(super) fn may_be_filled(
     points: &Points,
     now: u64,
 ) -> bool {
-    let keepers = Keepers::of_cluster(state);
     // They may have both copies of a series that has not been handed over.
-    if silent.len() >= COPIES.min(keepers.0.len()) {
+    if silent.len() >= COPIES.min(Keepers::of_cluster(state).0.len()) {
         return true;
+    }
+    // Any node may have been a substitute for the keepers, unless it has only just joined.
+    let is_old = |node: &NodeId| {
+        created(state, SeriesId::Node(*node)).is_some_and(|at| at + TOLERANCE_SECONDS < now)
+    };
+    if !silent.iter().any(is_old) {
+        return false;
     }
     let mut wanted = query.series.clone();
     if wanted.is_empty() {
         wanted.extend(state.guests().map(|vm| SeriesId::Guest(vm.id)));
         wanted.extend(state.nodes().map(|node| SeriesId::Node(node.id)));
     }
-    !silent.is_empty()
-        && wanted.into_iter().any(|series| {
-            let all = points.get(&series).into_iter().flat_map(BTreeMap::values);
-            created(state, series).is_some_and(|at| has_gap(all, query, at, now))
-                && keepers.of(series).iter().any(|node| silent.contains(node))
-        })
+    wanted.into_iter().any(|series| {
+        let all = points.get(&series).into_iter().flat_map(BTreeMap::values);
+        created(state, series).is_some_and(|at| has_gap(all, query, at, now))
+    })
 }
 
-fn has_gap<'a>(
+pub(super) fn has_gap<'a>(
     points: impl Iterator<Item = &'a HistoryPoint>,
     query: &HistoryQuery,
     created: u64,

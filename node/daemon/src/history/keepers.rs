@@ -37,6 +37,11 @@ impl Keepers {
     }
 }
 
+/// Whether a node is down or removed. One that the state does not know yet is neither.
+pub(super) fn is_gone(state: &State, node: NodeId) -> bool {
+    state.former_node(node).is_some() || state.node(node).is_some() && !state.holds_lease(node)
+}
+
 /// Whether the object of a series still exists.
 pub(super) fn exists(state: &State, series: SeriesId) -> bool {
     created(state, series).is_some()

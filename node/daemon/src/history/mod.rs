@@ -195,12 +195,18 @@ impl Archive {
         &self,
         work: impl FnOnce(&mut Store) -> io::Result<T> + Send + 'static,
     ) -> Result<T, CodedError> {
-        let (dir, store) = (self.dir.clone(), self.store.clone());
+        let (dir, store, log) = (self.dir.clone(), self.store.clone(), self.log.clone());
         let done = timeout(REQUEST_TIMEOUT, async move {
             let mut store = store.lock_owned().await;
-            run_blocking(move || match &mut *store {
-                Some(store) => work(store),
-                None => work(store.insert(Store::load(dir, now_millis().as_millis() / 1000)?)),
+            run_blocking(move || {
+                let now = now_millis().as_millis() / 1000;
+                let store = match &mut *store {
+                    Some(store) => store,
+                    None => store.insert(Store::load(dir, now)?),
+                };
+                let is_gone = |node| log.with_state(|state| keepers::is_gone(state, node));
+                store.set_keepers(&log.with_state(Keepers::of_cluster), is_gone, now);
+                work(store)
             })
             .await
         });

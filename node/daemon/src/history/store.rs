@@ -5,12 +5,15 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
+use godwit_proto::id::NodeId;
 use godwit_proto::peer::{HistoryPoint, HistoryQuery, Measurement, SeriesId};
 use godwit_system::atomic_file;
 use serde::{Deserialize, Serialize};
 
 use super::coverage::Coverage;
 use super::file::{FILE_BYTES, SeriesFile, has_damage};
+use super::gaps::{TOLERANCE_SECONDS, has_gap};
+use super::keepers::Keepers;
 
 /// Beside the directory and not named like it, so that the deletion of all history is noticed too.
 const INDEX: &str = "series-index.json";
@@ -32,6 +35,9 @@ struct Index {
     files: BTreeMap<String, Coverage>,
     /// The beginnings of the first and the last sample that could not be written, until they are sent again.
     unwritten: BTreeMap<String, [u64; 2]>,
+    /// The nodes that stored history at the last use.
+    #[serde(default)]
+    keepers: Vec<NodeId>,
 }
 
 pub(super) struct Store {
@@ -40,6 +46,8 @@ pub(super) struct Store {
     is_index_saved: bool,
     /// The series whose copy differs from that of the other keeper.
     outdated: BTreeSet<SeriesId>,
+    /// The end of each series' last sample since the start.
+    sampled_until: BTreeMap<SeriesId, u64>,
 }
 
 impl Store {
@@ -61,6 +69,7 @@ impl Store {
             index,
             is_index_saved,
             outdated,
+            sampled_until: BTreeMap::new(),
         };
         store.note_absence();
         // Before the first file, which would otherwise look like one that has lost its index. Writes try again.
@@ -84,6 +93,45 @@ impl Store {
         }
     }
 
+    /// Records a loss where a copy has gaps that only a node which `is_gone` could have filled. The exchange with the next keeper
+    /// would otherwise make it look complete.
+    pub(super) fn set_keepers(
+        &mut self,
+        keepers: &Keepers,
+        is_gone: impl Fn(NodeId) -> bool,
+        now: u64,
+    ) {
+        if self.index.keepers == keepers.0 {
+            return;
+        }
+        let before = Keepers(std::mem::replace(
+            &mut self.index.keepers,
+            keepers.0.clone(),
+        ));
+        for (name, coverage) in &mut self.index.files {
+            let has_lost_keeper = |series| {
+                let old = before.of(series);
+                old != keepers.of(series) && old.into_iter().any(&is_gone)
+            };
+            if coverage.may_have_gaps && name.parse().is_ok_and(has_lost_keeper) {
+                let query = HistoryQuery::new(Vec::new(), (coverage.first, now), now, 1);
+                let read = SeriesFile::open(&self.dir.join(name), false)
+                    .and_then(|file| file.read(&query));
+                if has_gap(
+                    read.unwrap_or_default().0.iter(),
+                    &query,
+                    coverage.first,
+                    now,
+                ) {
+                    *coverage = coverage.without(now, now);
+                }
+            }
+        }
+        self.is_index_saved = false;
+        // Writes try again.
+        let _ = self.save_index();
+    }
+
     /// The series to merge into their other keeper, which then merges back.
     pub(super) fn take_outdated(&mut self) -> BTreeSet<SeriesId> {
         std::mem::take(&mut self.outdated)
@@ -105,6 +153,12 @@ impl Store {
             let add = |file: &SeriesFile| file.add(began_ms, length_ms, one.values);
             let written = self.write(one.series, began_ms / 1000, now_ms / 1000, add);
             self.note_sample(one.series, began_ms / 1000, written.is_ok());
+            let ended = (began_ms + u64::from(length_ms)) / 1000;
+            let previous = self.sampled_until.insert(one.series, ended);
+            // The VM was stopped, or this node was cut off without noticing.
+            if previous.is_some_and(|at| at + TOLERANCE_SECONDS < began_ms / 1000) {
+                self.note_partial([one.series].into());
+            }
             written.err()
         }));
         let have_all_failed = errors.len() == measurements.len();
@@ -204,6 +258,9 @@ impl Store {
     }
 
     pub(super) fn remove(&mut self, series: &[SeriesId]) -> io::Result<()> {
+        for one in series {
+            self.sampled_until.remove(one);
+        }
         let names = Vec::from_iter(series.iter().map(ToString::to_string));
         for name in &names {
             self.is_index_saved &= self.index.files.remove(name).is_none();
@@ -436,6 +493,42 @@ mod tests {
                 stores[1].read(&last_hour(NOW), NOW).unwrap().points[&SERIES.to_string()].len(),
                 2
             );
+        }
+    }
+
+    #[test]
+    fn a_gap_becomes_a_loss_when_the_keeper_that_could_fill_it_is_gone() {
+        let nodes = [1, 2].map(|byte| NodeId::from_bytes([byte; 16]));
+        // Whether samples are missing, the other keeper has handed over, it is gone, and this one has restarted.
+        for case in 0..16 {
+            let [has_gap, has_merged, is_gone, has_restarted] =
+                [1, 2, 4, 8].map(|bit| case & bit != 0);
+            let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+            let [mut store, mut other] = dirs.each_ref().map(load);
+            store.set_keepers(&Keepers(nodes.into()), |_| false, NOW - 300);
+            for age in (0..30)
+                .rev()
+                .filter(|age| !has_gap || !(10..20).contains(age))
+            {
+                store
+                    .record(&[sample(SERIES)], (NOW - age * 10) * 1000)
+                    .unwrap();
+            }
+            if has_restarted {
+                store = load(&dirs[0]);
+            }
+            if has_merged {
+                store
+                    .merge(SERIES, &other.export(SERIES, NOW).unwrap(), NOW)
+                    .unwrap();
+            }
+            store.set_keepers(
+                &Keepers(nodes[..1].into()),
+                |node| is_gone && node == nodes[1],
+                NOW,
+            );
+            let expected = has_gap && !has_merged && is_gone;
+            assert_eq!(has_loss(&mut load(&dirs[0]), NOW), expected, "{case}");
         }
     }
 
