@@ -126,6 +126,7 @@ park:
 
 # --- the service gate: int3 at CPL3, number in %eax (gate.rs) -------------
 gate:
+    mov $1, %r8d                    # tells the caller that the trap has arrived
     jmp *gate_table(,%rax,8)
 gate_outs:                          # %dx port, %rsi bytes, %rcx count
     rep outsb

@@ -31,7 +31,10 @@ unsafe fn call(service: Service, di: u64, si: u64, cx: u64, dx: u64) -> u64 {
     // SAFETY: the gate preserves every register but these, and the flags; it
     // runs on its own stack. What it reads and writes is the caller's duty.
     unsafe {
-        asm!("int3",
+        // KVM omits a pending breakpoint from a vCPU's state. PVM has advanced past the instruction by then, so a
+        // migration can skip it.
+        asm!("2: int3", "test r8d, r8d", "jz 2b",
+            inout("r8") 0_u64 => _,
             inlateout("rax") service as u64 => result,
             in("rdi") di,
             inlateout("rsi") si => _,
