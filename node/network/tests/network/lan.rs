@@ -288,7 +288,7 @@ fn connections_from_other_addresses_than_a_vms_own_share_one_limit() {
     host.run(|| {
         network
             .set_limited(&[ConnectionOwner::Foreign].into())
-            .unwrap()
+            .unwrap();
     });
     assert_eq!(open_all(1002), [4, 4, 0]);
 }
